@@ -239,8 +239,11 @@ class RedBroker(StreamSources, EarlierAttributes):
         concurrency  how many jobs run at once in this process, for all functions of the queue together
         drain_s      how long running jobs of these functions may continue when the app stops
         rate         how many attempts may start within any span of this length, in all processes together: "5/s",
-                     "100/m", "1000/h", "1/d" or "10/5m". They can all start at once
-        max_running  how many jobs may run at once, in all processes together
+                     "100/m", "1000/h", "1/d" or "10/5m". They can all start at once. The span is at most 31 days.
+                     Above 100 starts in a span, up to 1 % of them stays unused. A job that a process has locked uses
+                     a start even if it then turns out to be cancelled
+        max_running  how many jobs may run at once, in all processes together. Up to 200 functions of the queue can
+                     also have a `rate` or `max_running` of their own
 
         The app creates the topics at the start. Raises ValueError if the name is already declared as a topic or a
         queue, `KafkaError` if it or `dlq` is no valid topic name, and ValueError or TypeError for other arguments.

@@ -10,6 +10,8 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.shares.delayed import UNIQUE_KEY_BYTES_MAX
 from redbroker.jobs.batches import HEADERS_MAX
 
+SCHEDULES_MAX = 10_000
+"""A worker stores no further schedule in a topic that has so many."""
 SCHEDULE_CHARACTERS_MAX = UNIQUE_KEY_BYTES_MAX
 """The longest name, and the longest timetable, of a schedule that a worker stores. `Calls.schedule` declares it."""
 

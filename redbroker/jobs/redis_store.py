@@ -234,6 +234,10 @@ class RedisStore:
             has_deleted |= await call_with_retries(unschedule, self._timeout_s)
         return not has_deleted
 
+    async def count_schedules(self, topic: Topic) -> int:
+        """Return how many schedules a topic has."""
+        return await self._schedules.count(topic)
+
     async def scheduled(self, topic: Topic) -> dict[str, str]:
         """Return the names of the schedules that are due first, each with its function or an empty string."""
         schedules = await self._schedules.load_next(topic)
@@ -388,6 +392,10 @@ class RedisStore:
         if max(wanted, default=0) >= len(held_limits):
             raise ValueError("A job names a limit that the call does not have.")
         return await self._engine.limits.take_permits(self._queue, member, sequence, lease_ms, held_limits, wanted)
+
+    async def has_limits(self) -> bool:
+        """Return whether a process has had limits for the queue so lately that jobs can be parked."""
+        return await self._engine.limits.are_declared(self._queue)
 
     async def park(self, topic: Topic, number: int, member: str, function: str, offsets: Sequence[int]) -> int:
         """Let jobs that a member has locked wait for the limit of their function, and return their number."""

@@ -218,6 +218,9 @@ class Calls(Protocol):
         its rate allows the next one.
         """
 
+    async def has_limits(self) -> bool:
+        """Return whether a process has had limits for the queue so lately that jobs can be parked."""
+
     async def park(
         self,
         topic: Topic,

@@ -37,6 +37,7 @@ from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import record_error
 from redbroker.engine.shares.delayed import UNIQUE_KEY_BYTES_MAX
 from redbroker.engine.shares.deliveries import DEAD_LETTER_MEMBER
+from redbroker.engine.shares.results import UNFINISHED_MS
 from redbroker.jobs.records import is_unique, parse_function_name, read_job_id, read_unique_key, wants_result
 from redbroker.jobs.store import ResultDroppedError
 
@@ -140,6 +141,7 @@ class JobProcessor:
         self._single_callee = self._callees.get(ONLY)  # None in a queue with functions
         self._unknown_since_ms = dict[str, int]()  # for each reason why a call was unknown, when it first occurred
         self._unknown_job_count = 0
+        self._old_jobs_log = RateLimitedLog(log)
         self._reminders = Reminders(log)
         self._dropped_results_log = RateLimitedLog(log)
         self._last_unknown_job_ms = 0
@@ -201,6 +203,8 @@ class JobProcessor:
             await self._bury_unfinished(record, attempt, job.attempt - 1, UnfinishedJob(job.attempt - 1))
             job.finish()
             return
+        if attempt is not None:
+            self._warn_if_cancel_expired(record)
         context = None
         if handler.needs_context:
             context = Job(record, job.attempt, callee.name)
@@ -305,6 +309,16 @@ class JobProcessor:
             callee = self._single_callee or self._callees[parse_function_name(job.record.value)]
             callee.stats.add(duration_s=0.0, failed=True)
         await self._handle_failure(job, attempt, self._queue.retry, error)
+
+    def _warn_if_cancel_expired(self, record: ConsumerRecord) -> None:
+        """Log a warning if a job is so old that Redis may have forgotten its cancellation.
+
+        That matters only for a job that `cancel` could not take out of the queue, but that is unknown by then.
+        """
+        if self._sender.clock.now_ms() - record.timestamp_ms < UNFINISHED_MS:
+            return
+        message = "Queue %s: job %.100s starts more than 30 days after its time. A cancellation may have expired."
+        self._old_jobs_log.add("old job", logging.WARNING, message, self._queue.name, read_job_id(record))
 
     def _return_unknown_job(self, job: LockedJob, reason: str) -> None:
         """Put a job that this process cannot call back into the queue, with a delay. The job loses no attempt.

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.jobs.locks import RENEWALS_PER_LOCK
 from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
-from redbroker.app.jobs.parked_jobs import ParkedJobs
+from redbroker.app.jobs.parked_jobs import PROBE_S, ParkedJobs
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import RateLimitedLog
@@ -44,8 +44,6 @@ log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.runner"))
 
 POLL_S = 0.5
 """How often a process asks whether others have given permits back, while it waits for one."""
-PROBE_S = 5.0
-"""How often it looks for jobs that other processes have parked."""
 ERROR_BACKOFF_S = 0.5
 
 

@@ -7,6 +7,7 @@ waits until the group removes that member.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import socket
 from collections.abc import Callable, Sequence
@@ -61,6 +62,8 @@ class ShareMembership:
         self.member_id = str(uuid4())
         self.partitions: list[tuple[Topic, int]] = []
         """All partitions of the topics, as soon as the group has accepted this member."""
+        self.has_new_epoch = asyncio.Event()
+        """Is set when this member has joined, and when a heartbeat shows that others have joined or left."""
         self._epoch = JOIN
         self._wakeup = Wakeup()
         self._is_heartbeat_due = False
@@ -145,6 +148,8 @@ class ShareMembership:
         if any(topics.by_id(UUID(topic_id)) is None for topic_id in topic_ids):
             await topics.reload()  # another process has just created the topic
         self.update_partitions()
+        if self._epoch != heartbeat.member_epoch:
+            self.has_new_epoch.set()
         return wait
 
     def update_partitions(self) -> None:

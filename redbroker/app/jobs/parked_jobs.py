@@ -13,16 +13,18 @@ from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.levels import PriorityOrder
 from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.shares.parking import NONE_PARKED
 from redbroker.jobs.repeated import call_with_retries
-from redbroker.jobs.store import PARKED_PER_CALL_MAX
+from redbroker.jobs.store import LIMITED_FUNCTIONS_MAX, PARKED_PER_CALL_MAX
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.membership import ShareMembership
     from redbroker.app.jobs.options import QueueOptions
+    from redbroker.client.clock import Clock
     from redbroker.engine.metadata.topic import Topic
     from redbroker.jobs.store import QueueStore
 
@@ -32,6 +34,11 @@ CALLS_PER_LOCK = 6
 TIMEOUT_S_MIN = 2.0
 RETURN_DELAY_MS = 1_000
 """For jobs that cannot be parked."""
+PROBE_S = 5.0
+"""How often a process looks for jobs that other processes have parked."""
+WOKEN_AT_ONCE = 1_000
+"""Woken jobs come before all others, so the backlog of a removed limit is woken in steps."""
+WAKE_INTERVAL_S = 0.5
 
 
 class ParkedJobs:
@@ -115,3 +122,59 @@ class ParkedJobs:
             first_index = self._wake_count % max(1, len(partitions))
             ordered += partitions[first_index:] + partitions[:first_index]
         return ordered
+
+
+class RemovedLimits:
+    """Wakes jobs that other processes have parked, if their `functions` have no limit here, as after a deploy."""
+
+    def __init__(
+        self,
+        queue: QueueOptions,
+        store: QueueStore,
+        clock: Clock,
+        *,
+        membership: ShareMembership,
+        functions: Sequence[str],
+    ) -> None:
+        self._queue = queue
+        self._store = store
+        self._clock = clock
+        self._membership = membership
+        self._functions = functions
+        self._parked = ParkedJobs(queue, store, membership, functions=())
+        self._log = RateLimitedLog(log)
+
+    async def run(self) -> None:
+        """Wake parked jobs for as long as any process has limits, or had them lately. Runs until cancelled.
+
+        A queue without limits is not polled: they can only come with a new member, which changes the group's epoch.
+        """
+        while True:
+            await self._membership.has_new_epoch.wait()
+            self._membership.has_new_epoch.clear()
+            while await self._probe():
+                await self._clock.sleep_at_least(PROBE_S)
+
+    async def _probe(self) -> bool:
+        """Wake all parked jobs of the functions. Return whether to look again, because there may be more later."""
+        try:
+            if not await self._store.has_limits():
+                return False
+            await self._wake_all()
+        except KafkaError as error:
+            if error.code is ErrorCode.UNSUPPORTED_VERSION:
+                return False  # such a worker parks no jobs
+            if not error.retriable:
+                message = "Queue %s: looking for jobs that wait for a removed limit failed, and is repeated: %s"
+                self._log.add("failed call", logging.WARNING, message, self._queue.name, error)
+        return True
+
+    async def _wake_all(self) -> None:
+        """Wake jobs in steps, until none of the functions has a parked one."""
+        functions = self._functions
+        while functions:
+            for chunk in split_into_chunks(functions, LIMITED_FUNCTIONS_MAX):
+                await self._parked.wake(dict.fromkeys(chunk, WOKEN_AT_ONCE))
+            functions = sorted(self._parked.functions)
+            if functions:
+                await self._clock.sleep_at_least(WAKE_INTERVAL_S)

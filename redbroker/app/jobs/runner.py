@@ -28,6 +28,7 @@ from redbroker.app.jobs.job_processor import JobProcessor
 from redbroker.app.jobs.limiter import Limiter
 from redbroker.app.jobs.locks import JobLocks
 from redbroker.app.jobs.membership import ShareMembership
+from redbroker.app.jobs.parked_jobs import RemovedLimits
 from redbroker.app.jobs.records import BatchDecoder
 from redbroker.app.jobs.reporter import Reporter
 from redbroker.app.jobs.scheduler import Scheduler
@@ -38,6 +39,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.progress import DueStep, RerunCause
 from redbroker.base.timeouts import timeout
 from redbroker.engine.interface import require_redis
+from redbroker.engine.shares.limits import WHOLE_QUEUE
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
@@ -123,6 +125,12 @@ class QueueRunner(Runner):
                 waiting=self._jobs.waiting,
                 find_function=processor.find_function,
                 on_room=lambda: self._executor.has_room.set(),
+            )
+        self._removed_limits = None
+        unlimited_functions = [name for name in worker.targets if name != WHOLE_QUEUE and name not in limits]
+        if unlimited_functions and not store.has_only_kafka_apis:
+            self._removed_limits = RemovedLimits(
+                queue, store, clock, membership=self._membership, functions=unlimited_functions
             )
         self._executor = JobExecutor(
             queue,
@@ -228,6 +236,8 @@ class QueueRunner(Runner):
         # `_drain` cancels these tasks first. Renewals and reports continue until the last job has ended.
         background_work = [self._membership.run(), self._finished_jobs.run()]
         background_work += [scheduler.run() for scheduler in self._schedulers]
+        if self._removed_limits is not None:
+            background_work.append(self._removed_limits.run())
         self._background_tasks = [start(work, stops=False) for work in background_work]
         report_task = start(self.reporter.run())
         limit_tasks = [] if self._limiter is None else [start(self._limiter.run())]

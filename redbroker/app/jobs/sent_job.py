@@ -94,6 +94,8 @@ class SentJob(Generic[R]):
     - `status` also returns None after a job has waited for 30 days beyond its time. If it was cancelled but is still
       in the outbox or in its queue then, it can run.
     - Results and cancellations survive a failover as jobs do. `attempt` and `progress` can then be older.
+    - An end is final, with one exception. If a failover loses the beginning of an attempt, `cancel` can end a job that
+      still runs. If that attempt succeeds, the job changes from `cancelled` to `succeeded`.
     - If its process dies, a job is `running` until its lock ends, and then `retrying`.
     - After `redbroker queue redrive`, a failed job is `waiting` again, with the same id. If the command used a Kafka
       login, the job stays `failed` until it begins.

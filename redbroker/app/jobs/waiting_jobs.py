@@ -17,12 +17,15 @@ from redbroker.app.jobs.checked_options import warn_of_worker_limits
 from redbroker.app.jobs.stores import get_queue_store, get_store_timeout_s
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.partitioning import choose_partition_for_key
 from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.engine.shares.deliveries import digest_value
+from redbroker.jobs.option_rules import SCHEDULES_MAX
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import NO_OFFSET, UNIQUE_PARTITION
+from redbroker.jobs.redis_store import RedisStore
 from redbroker.jobs.repeated import BACKOFF_S, call_with_retries
 from redbroker.jobs.timetable import encode_timetable
 from redbroker.wire.records import Record, build_batch
@@ -131,7 +134,13 @@ class WaitingJobs:
         async def store_schedule() -> bool:
             store = self.store
             topic = await self._sender.ensure_topic(record.topic)
-            return await store.schedule(topic, unique, timetable, batch)
+            is_stored = await store.schedule(topic, unique, timetable, batch)
+            if isinstance(store, RedisStore) and await store.count_schedules(topic) > SCHEDULES_MAX:
+                warn_once(
+                    f"Topic {topic.name} has more than {SCHEDULES_MAX:,} schedules: no further one can be stored with a"
+                    " kafka:// URL. Fix: cancel some, or let one job send the others."
+                )
+            return is_stored
 
         while not await call_with_retries(store_schedule, self._timeout_s):  # noqa: ASYNC110
             # False means that another process may have changed the schedule meanwhile, for example to another

@@ -9,7 +9,7 @@ from pydantic import Field, TypeAdapter
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import Topic
-from redbroker.jobs.option_rules import find_worker_error
+from redbroker.jobs.option_rules import SCHEDULES_MAX, find_worker_error
 from redbroker.jobs.store import BoundedString, Ms
 from redbroker.wire.record_set import count_headers
 from redbroker.wire.records import HEADER_BYTES, build_batch, iter_records
@@ -28,7 +28,6 @@ VALUES_MAX_BY_CALL = {
     "wake": 250,
 }
 """The calls whose JSON arguments may contain more than `VALUES_MAX` values."""
-SCHEDULES_MAX = 10_000
 REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288}
 Attempts = Annotated[int, Field(ge=0, le=10**9)]
 Seconds = Annotated[float, Field(ge=-1e12, le=1e12)]

@@ -27,7 +27,8 @@ CALL_PERMISSIONS: dict[str, Sequence[Permission]] = {
     **dict.fromkeys(
         ("cancel", "cancel_unique", "send_due", "begin_unique", "begin", "note", "end"), MEMBER_PERMISSIONS
     ),
-    **dict.fromkeys(("acknowledge", "copied", "report", "take_permits", "park", "wake"), MEMBER_PERMISSIONS),
+    **dict.fromkeys(("acknowledge", "copied", "report"), MEMBER_PERMISSIONS),
+    **dict.fromkeys(("take_permits", "has_limits", "park", "wake"), MEMBER_PERMISSIONS),
 }
 
 

@@ -100,6 +100,10 @@ class Limits:
         grants, *rooms = await self._storage.run(script("take_permits"), (key,), args)
         return [grant == "1" for grant in grants.decode()], [(room, wait_ms) for room, wait_ms, *_ in rooms]
 
+    async def are_declared(self, queue: str) -> bool:
+        """Return whether a process with limits has run within `DECLARED_MS`. No job stays parked for longer."""
+        return bool(await self._load_declared(GroupKeys(self._shares.prefix, queue).limits))
+
     async def load_states(self, queue: str, topics: Sequence[Topic]) -> list[LimitState]:
         """Return the limits that a process of the queue has declared last; that of the whole queue comes first.
 

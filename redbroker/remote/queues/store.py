@@ -104,6 +104,7 @@ class RemoteStore:
     acknowledge = forward_to_worker(Calls.acknowledge)
     copied = forward_to_worker(Calls.copied)
     take_permits = forward_to_worker(Calls.take_permits)
+    has_limits = forward_to_worker(Calls.has_limits)
     park = forward_to_worker(Calls.park)
     wake = forward_to_worker(Calls.wake)
     report = forward_to_worker(Calls.report)

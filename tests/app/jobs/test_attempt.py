@@ -288,3 +288,28 @@ async def test_a_success_is_stored_again_if_a_failover_has_lost_its_attempt() ->
         assert await job.cancel()
         await attempt.store_result(b"=2")
         assert await job.result() == 2
+
+
+async def test_a_cancelled_job_does_not_run_after_a_long_wait_and_another_one_warns(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    app = RedBroker()
+    numbers = app.queue("numbers", value=int, rate="1/31d")
+    started = []
+
+    @numbers.worker
+    async def note(number: int) -> None:
+        started.append(number)
+
+    async with app.test() as test:
+        await numbers.send(0, result=True)
+        await test.settle()
+        waiting = await numbers.send(1, result=True)
+        delayed = await numbers.send(2, result=True, delay="1h")
+        kept = await numbers.send(3, result=True)
+        assert await waiting.cancel()
+        assert await delayed.cancel()
+        assert "may have expired" not in caplog.text
+        await test.advance("63d")
+    assert started == [0, 3]
+    assert f"job {kept.id} starts more than 30 days after its time" in caplog.text

@@ -258,3 +258,17 @@ async def test_a_handler_that_stores_its_jobs_later_learns_of_a_long_key_at_once
     finally:
         database.dispose()
     assert len(errors) == 1
+
+
+async def test_more_schedules_than_a_worker_stores_get_a_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_once.cache_clear()
+    monkeypatch.setattr("redbroker.app.jobs.waiting_jobs.SCHEDULES_MAX", 2)
+    app = RedBroker()
+    reports = app.queue("reports", value=int)
+    async with app.test():
+        for number in range(3):
+            assert "schedules" not in caplog.text
+            await reports.send(number, every="1h", unique=str(number))
+    assert "Topic reports has more than 2 schedules" in caplog.text

@@ -291,3 +291,46 @@ async def test_brokers_without_limits_are_refused_at_the_start(
     with pytest.raises(ValueError, match=r"cannot have rate= or max_running= here.*Fix"):
         async with build_service(valkey.url, Journal(), scope, max_running=1).app:
             pass
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("of_queue", [{}, {"max_running": 50}])
+async def test_parked_jobs_start_soon_in_a_process_without_their_limit(
+    valkey: Server, of_queue: dict[str, Any]
+) -> None:
+    journal = Journal()
+    old = Service(valkey.url, journal, {"rate": "1/h"}, **of_queue)
+    new = Service(valkey.url, journal, {}, **of_queue)
+    async with old.app:
+        await asyncio.gather(*(old.limited.send(number) for number in range(1_200)))
+        await asyncio.sleep(5)
+    assert len(journal.numbers) == 1
+    async with new.app:
+        await asyncio.sleep(5)
+    assert (sorted(journal.numbers), journal.attempts) == (list(range(1_200)), {1})
+
+
+@pytest.mark.virtual_time
+async def test_jobs_that_are_parked_later_start_soon_and_a_queue_without_limits_is_not_polled(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    answers = list[bool]()
+    has_limits = RedisStore.has_limits
+
+    async def note_answer(store: RedisStore) -> bool:
+        answers.append(await has_limits(store))
+        return answers[-1]
+
+    monkeypatch.setattr(RedisStore, "has_limits", note_answer)
+    journal = Journal()
+    unlimited = Service(valkey.url, journal, {})
+    limited = Service(valkey.url, journal, {"rate": "1/h"})
+    async with unlimited.app:
+        await asyncio.sleep(30)
+        assert answers == [False]
+        async with limited.app:
+            for number in range(100):  # more than the first process has slots for
+                await limited.limited.send(number, 1)
+            await asyncio.sleep(2)
+        await asyncio.sleep(30)
+    assert (sorted(journal.numbers), journal.attempts) == (list(range(100)), {1})

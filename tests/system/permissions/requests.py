@@ -54,6 +54,7 @@ CALLS = [
     Call("take_permits", WORK, {"member": "ben"}),
     Call("park", WORK, {"member": MEMBER, "offsets": [RUNNING_OFFSET]}),
     Call("wake", WORK),
+    Call("has_limits", WORK, changes=False),
     Call("copied", WORK, {"first": RUNNING_OFFSET, "last": RUNNING_OFFSET}, changes=None),
     Call("report", WORK, {"texts": {"a.jobs:0:4": b""}}, changes=None),
 ]
