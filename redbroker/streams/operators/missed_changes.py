@@ -114,6 +114,7 @@ class MissedChanges:
         self.reads_windows = bool(shape.windows)
         self._joined = RecentKeys(key)
         self._deleted = RecentKeys(key)
+        self._joined_before_start_ms = -1
         self._has_warned = False
         self._is_warning_accepted = False
         self._unordered: list[Records] = []  # the changes of this batch, if some are behind the stream time
@@ -127,6 +128,13 @@ class MissedChanges:
         """Note up to which times earlier owners of the task can have joined records, and deleted rows."""
         self._joined.forget_until(joined_ms)
         self._deleted.forget_until(deleted_ms)
+        self._joined_before_start_ms = joined_ms
+
+    def check_before_start(self, changes: Records) -> None:
+        """Warn if records that were joined before the start can have missed one of these versions of rows."""
+        is_before_start = [time_ms <= self._joined_before_start_ms for time_ms in changes.times_ms]
+        if any(is_before_start):
+            self._check_changes(changes.select_where(is_before_start), is_same_batch=False)
 
     def _note_input(self, changes: Records) -> None:
         if changes.keys and changes.times_ms != changes.now_ms:

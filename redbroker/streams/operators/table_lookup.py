@@ -112,6 +112,8 @@ class TableLookup(Operator):
 
     def _count_late_changes(self, changes: Records) -> None:
         """Count the changes of a versioned table that come after a record that should have seen them, of any key."""
+        if self.missed is not None:
+            self.missed.check_before_start(changes)
         if not changes.keys or min(changes.times_ms) > self._joined_ms:
             return
         is_late = [
