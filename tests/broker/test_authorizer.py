@@ -103,7 +103,7 @@ async def values(worker: DirectWorker) -> dict[str, Any]:
     await worker.engine.groups.share_heartbeat("jobs", ShareHeartbeat("m", 0, topics=("orders",)))
     topology = Topology(0, (Subtopology("0", ("orders",)),))
     await worker.engine.groups.streams_heartbeat("counts", StreamsHeartbeat("m", 0, topology=topology))
-    worker.broker.share_sessions.begin("readers", "readers", worker.connection, may_write=lambda topic: True)
+    worker.broker.share_sessions.begin("readers", "readers", worker.connection)
     return VALUES | {"topic": "orders", "id": topic.id, "group": "readers"}
 
 

@@ -20,7 +20,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Mapping
-from functools import partial
 from time import monotonic
 from typing import Any
 
@@ -163,9 +162,8 @@ async def open_session(request: Any, ctx: RequestContext) -> ShareSession:
                 raise KafkaError(
                     ErrorCode.INVALID_REQUEST, "The first request of a session cannot acknowledge records."
                 )
-        may_write = partial(ctx.broker.authorizer.allows, ctx.session, Permission.WRITE_TOPIC)
         try:
-            session = sessions.begin(request.group_id, request.member_id, ctx.connection, may_write)
+            session = sessions.begin(request.group_id, request.member_id, ctx.connection)
         except KafkaError:
             await delay_error(request, ctx)
             raise

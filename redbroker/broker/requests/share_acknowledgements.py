@@ -63,9 +63,7 @@ async def apply_acknowledgements(
                 message = "The group cannot renew locks. Fix: set its config share.renew.acknowledge.enable to true."
                 return KafkaError(ErrorCode.INVALID_RECORD_STATE, message)
             share = ctx.engine.shares.of(topic, partition_index, session.group)
-            lost_locks = await share.acknowledge(
-                session.member, limits, acknowledgements, strict=True, on_dead=session.copy_dead_letters
-            )
+            lost_locks = await share.acknowledge(session.member, limits, acknowledgements, strict=True)
         except KafkaError as error:
             return error
         if not lost_locks:

@@ -16,8 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection, Iterable
-from functools import partial
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING
 from uuid import UUID
 
@@ -48,34 +47,14 @@ class ShareSession:
     The member may have locked records of the partitions in `holding`.
     """
 
-    __slots__ = (
-        "connection",
-        "copy_dead_letters",
-        "epoch",
-        "group",
-        "holding",
-        "member",
-        "partitions",
-        "reader",
-        "user",
-    )
+    __slots__ = ("connection", "epoch", "group", "holding", "member", "partitions", "reader", "user")
 
-    def __init__(
-        self,
-        engine: Engine,
-        group: str,
-        member: str,
-        connection: ConnectionState,
-        user: str,
-        *,
-        may_write: Callable[[str], bool],
-    ) -> None:
+    def __init__(self, engine: Engine, group: str, member: str, connection: ConnectionState, user: str) -> None:
         self.group = group
         self.member = member
         self.connection = connection
         self.user = user
         self.epoch = 1
-        self.copy_dead_letters = partial(engine.dead_letters.copy, may_write=may_write)
 
         async def group_exists() -> bool:
             await engine.topics.reload()  # also loads the group's newest configs, which set its start offset
@@ -89,7 +68,7 @@ class ShareSession:
             group,
             member,
             rules=lambda: ShareRules.of(engine.topics.configs.group_settings(group)),
-            on_dead=self.copy_dead_letters,
+            on_dead=engine.dead_letters.copy,
             recent=True,
             exists=group_exists,
         )
@@ -130,12 +109,8 @@ class ShareSessions:
         self._sessions: dict[tuple[str, str], ShareSession] = {}
         self._releasing = TaskSet()
 
-    def begin(
-        self, group: str, member: str, connection: ConnectionState, may_write: Callable[[str], bool]
-    ) -> ShareSession:
+    def begin(self, group: str, member: str, connection: ConnectionState) -> ShareSession:
         """Begin a session, in place of an earlier one of the member. It ends at the latest with its connection.
-
-        `may_write` returns whether the client may write to the topic with a name.
 
         Raises SHARE_SESSION_LIMIT_REACHED if the worker, the user or this connection has too many.
         """
@@ -151,7 +126,7 @@ class ShareSessions:
                 f" and {connection_count} of this client. fix: increase share_sessions_max."
             )
             raise KafkaError(ErrorCode.SHARE_SESSION_LIMIT_REACHED, message)
-        session = ShareSession(self._engine, group, member, connection, user, may_write=may_write)
+        session = ShareSession(self._engine, group, member, connection, user)
         self._sessions[group, member] = session
         connection.on_end = lambda: self._end_sessions_of_connection(connection)
         return session

@@ -11,13 +11,13 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.engine.log.log import Append, Read
-from redbroker.engine.metadata.configs import default_dlq_name, queue_of
+from redbroker.engine.metadata.configs import default_dlq_name
 from redbroker.engine.shares.shares import EXHAUSTED
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch, iter_records, read_header
 
@@ -54,25 +54,15 @@ class DeadLetters:
         self._topics = topics
         self._tasks = TaskSet()
 
-    def copy(
-        self,
-        share: SharePartition,
-        ranges: Sequence[AcquiredRange],
-        may_write: Callable[[str], bool] = lambda topic: True,
-    ) -> None:
-        """Start a task that copies these ranges to the group's dead-letter topic, and then finishes them.
-
-        `may_write` returns whether the client that has read the records may write to the topic with a name.
-        """
-        self._tasks.start(self._copy(share, ranges, may_write))
+    def copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
+        """Start a task that copies these ranges to the group's dead-letter topic, and then finishes them."""
+        self._tasks.start(self._copy(share, ranges))
 
     async def close(self) -> None:
         """Stop copying. Another process copies the remaining records when their locks end."""
         await self._tasks.stop()
 
-    async def _copy(
-        self, share: SharePartition, ranges: Sequence[AcquiredRange], may_write: Callable[[str], bool]
-    ) -> None:
+    async def _copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
         """Copy ranges to the dead-letter topic, and finish them. Log errors instead of raising them.
 
         If the topic cannot be used, the records are finished without a copy, with a warning.
@@ -80,7 +70,7 @@ class DeadLetters:
         settings = self._topics.configs.group_settings(share.group)
         partition_name = share.partition.name
         try:
-            target = await self._find_target(share, settings, may_write)
+            target = await self._find_target(share.group, settings)
             if isinstance(target, str):
                 log.warning("Group %r: records of %s have no dead letters: %s", share.group, partition_name, target)
             else:
@@ -94,19 +84,17 @@ class DeadLetters:
         except Exception:
             log.exception("Group %r: copying dead letters of %s failed", share.group, partition_name)
 
-    async def _find_target(
-        self, share: SharePartition, settings: Settings, may_write: Callable[[str], bool]
-    ) -> Topic | str:
+    async def _find_target(self, group: str, settings: Settings) -> Topic | str:
         """Return the group's dead-letter topic, or a sentence that says why it cannot be used.
 
         A missing topic is created if the settings allow it.
         """
         name = settings.group_share_dlq_topic
         prefix = settings.group_share_dlq_prefix
-        if name == default_dlq_name(share.group):  # a job queue's own topic needs no prefix
+        if name == default_dlq_name(group):  # a job queue's own topic needs neither the prefix nor `ENABLE_CONFIG`
             queue_topic = await self._topics.find(name)
             if queue_topic:
-                return _check_queue_target(share, queue_topic, may_write)
+                return queue_topic
         if not name.startswith(prefix):
             return f"the name of the topic {name} must begin with {prefix} (errors.deadletterqueue.topic.name.prefix)."
         topic = await self._topics.find(name)
@@ -197,19 +185,6 @@ def take_batch(records: Iterable[Record], max_bytes: int) -> list[Record]:
         batch.append(record._replace(offset=len(batch)))
         batch_bytes += record_bytes
     return batch
-
-
-def _check_queue_target(share: SharePartition, target: Topic, may_write: Callable[[str], bool]) -> Topic | str:
-    """Return the topic `GROUP.dlq`, or a sentence that says why these records may not be copied to it.
-
-    The jobs of the queue `GROUP` always may. But a member can read any topic, also one that it has filled itself. So
-    other records need its permission, or the config with which the topic's owner allows that in Kafka.
-    """
-    source = share.partition.topic.name
-    is_own_job = share.group in (source, queue_of(source))
-    if is_own_job or target.configs.get(ENABLE_CONFIG) == "true" or may_write(target.name):
-        return target
-    return f"the consumer may not write to {target.name}. Allow that, or set {ENABLE_CONFIG}=true for the topic."
 
 
 def build_dead_letters(

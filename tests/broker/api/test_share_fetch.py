@@ -17,12 +17,10 @@ from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.reader import ShareReader
 from redbroker.engine.shares.shares import ShareLimits
-from redbroker.security.permissions import Permission
 from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_batch_headers
 from tests.support.servers import Server
 from tests.support.signs import still_waits
-from tests.support.waiting import until
 from tests.support.worker import DirectWorker, a_batch, records_of
 
 FETCH = share_fetch.API
@@ -326,39 +324,3 @@ async def test_errors_that_consumers_do_not_expect_are_replaced(
     response = await Member(worker, topic).fetch(max_wait_ms=300)
     assert response.responses[0].partitions[0].error_code == returned
     assert (calls > 1) == waits
-
-
-@pytest.mark.parametrize("ending", [REJECT, RELEASE], ids=["rejected", "exhausted"])
-@pytest.mark.parametrize("reason", ["none", "permission", "enabled topic", "own job"])
-async def test_dead_letters_of_another_topic_need_the_permission_to_write(
-    worker: DirectWorker,
-    topic: Topic,
-    monkeypatch: pytest.MonkeyPatch,
-    caplog: pytest.LogCaptureFixture,
-    *,
-    reason: str,
-    ending: int,
-) -> None:
-    def allows(session: Session, permission: Permission, name: str) -> bool:
-        return reason == "permission" or (permission, name) != (Permission.WRITE_TOPIC, "g.dlq")
-
-    async def is_finished() -> bool:
-        return not await worker.engine.storage.call(share.keys.held, "EXISTS", share.keys.held)
-
-    monkeypatch.setattr(worker.broker.authorizer, "allows", allows)
-    source = await worker.topic("g.high") if reason == "own job" else topic
-    target = await worker.topic("g.dlq")
-    if reason == "enabled topic":
-        await worker.engine.topics.configure("g.dlq", {"errors.deadletterqueue.group.enable": "true"}, [])
-    configs = {"errors.deadletterqueue.topic.name": "g.dlq", "share.delivery.count.limit": "2"}
-    await worker.engine.topics.configs.change_group("g", configs)
-    share = worker.engine.shares.of(source, 0, "g")
-    await put(source, worker, b"forged")
-    member = Member(worker, source)
-    assert await member.acquire() == [(0, 0, 1)]
-    assert await member.acquire((0, 0, [RELEASE])) == [(0, 0, 2)]
-    assert not await member.acknowledge((0, 0, [ending]))
-    await until(is_finished)
-    [bounds] = await worker.engine.log.bounds([(target, 0)])
-    assert bounds.high_watermark == (0 if reason == "none" else 1)
-    assert ("the consumer may not write to g.dlq" in caplog.text) == (reason == "none")
