@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from redbroker.admin.reports import catalog
-from redbroker.admin.reports.queue_limits import describe_waits
+from redbroker.admin.reports.queue_limits import describe_differences, describe_waits
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import escape_controls
 from redbroker.cli import dlq, queue_removal
@@ -187,10 +187,17 @@ def cancel(
     if not confirm(f"cancel {job} of queue {name}", yes=yes, dry_run=dry_run, output=output):
         return
 
-    from redbroker.admin.queues import cancel_job
+    from redbroker.admin.queues import cancel_job, load_jobs
 
-    run_with_cluster(settings, lambda cluster: cancel_job(cluster, name, job))
-    print_result(output, f"cancelled {escape_controls(job)}", {"cancelled": job})
+    async def cancel_and_print(cluster: Cluster) -> None:
+        await cancel_job(cluster, name, job)
+        print_result(output, f"cancelled {escape_controls(job)}", {"cancelled": job})
+        with suppress(KafkaError):  # the job is cancelled also without the note
+            page = await load_jobs(cluster, name, "running", limit=1_000)
+            if any(job in (row["name"], row["id"], row["unique"], row["record"]) for row in page["jobs"]):
+                print_note("the job runs: it is asked to stop, and may go on, as a function in a thread does")
+
+    run_with_cluster(settings, cancel_and_print)
 
 
 @app.command()
@@ -213,6 +220,8 @@ def run(
                 print_note(format_pause_note(name))
             elif not queue["workers"]:
                 print_note(f"no process works on {name} now, so the job waits")
+            if queue.get("limits"):
+                print_note(f"the job still waits until its limits in {name} have room")
             for note in format_limit_notes(queue):
                 print_note(note)
 
@@ -295,8 +304,10 @@ def format_pause_note(name: str) -> str:
 
 
 def format_limit_notes(queue: QueueRow) -> list[str]:
-    """Return a line for each limit that jobs of a queue wait for."""
-    return [f"{queue['queue']}: {sentence}" for sentence in describe_waits(queue.get("limits", []))]
+    """Return a line for each limit that jobs of a queue wait for, and for each in which its processes differ."""
+    limits = queue.get("limits", [])
+    sentences = describe_waits(limits) + describe_differences(limits)
+    return [f"{queue['queue']}: {sentence}" for sentence in sentences]
 
 
 def render_summary(rows: Sequence[QueueRow]) -> RenderableType:

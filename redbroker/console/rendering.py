@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
 from starlette.responses import HTMLResponse
 
-from redbroker.admin.reports.queue_limits import describe_waits
+from redbroker.admin.reports.queue_limits import describe_differences, describe_waits
 from redbroker.base.units import format_count
 from redbroker.broker.http.prefix import add_prefix_to_links
 from redbroker.console.access import Permission
@@ -59,6 +59,7 @@ TEMPLATES.filters.update(
     counted=format_count,
     number=format_number,
     clock=format_time,
+    describe_differences=describe_differences,
     describe_waits=describe_waits,
 )
 

@@ -3,6 +3,7 @@
     functions  by member   JSON [[function, start of a period, first ms, succeeded, failed, total_s, longest_s], …]
     running    by member   JSON {process, jobs: {record: for how many ms it runs}}, the oldest ones
     errors     by record   why the last attempt of an unfinished job has failed
+    limits     by member   JSON [[function, starts_max, span_ms, running_max], …], if it has limits; "" is the queue
 
 A later version may add keys, and items at the end of a row. Kafka's clients and the SDK up to 0.7 report nothing.
 """
@@ -17,6 +18,8 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
+
+from redbroker.engine.shares.limits import Limit
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -135,3 +138,14 @@ async def load_running_jobs(engine: Engine, queue: str, members: Iterable[str]) 
         durations_s = {key: max(0, report_age_ms + duration_ms) / 1000 for key, duration_ms in report["jobs"].items()}
         running[member_id] = Running(report["process"], durations_s)
     return running
+
+
+async def load_member_limits(engine: Engine, queue: str, members: Iterable[str]) -> list[dict[str, Limit]]:
+    """Load the limits by function of each of these members that has reported some."""
+    reports = await engine.activity.read(queue, "limits", list(members))
+    member_limits = []
+    for report in reports.values():
+        await asyncio.sleep(0)  # reports can be large, so let other tasks run
+        rows = orjson.loads(report.text)
+        member_limits.append({function: Limit(*numbers[: len(Limit._fields)]) for function, *numbers in rows})
+    return member_limits

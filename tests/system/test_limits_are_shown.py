@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import threading
 from collections.abc import Iterator
+from typing import Any
 
 import pytest
 
@@ -21,6 +23,7 @@ from tests.cli.test_queue import row, running, states
 from tests.support.command import as_json, command
 from tests.support.console import running_console
 from tests.support.servers import Server, wait_until
+from tests.support.worker_process import WorkerProcess
 
 RATE_NOTE = "rate=2/h of function charge holds 3 jobs back"
 RUNNING_NOTE = "max_running=1 of function export holds 1 job back"
@@ -67,6 +70,7 @@ def test_commands_name_the_limits_that_jobs_wait_for(storage: Server) -> None:
             "running": 0,
             "waiting": 3,
             "waits_for": "rate",
+            "differing_processes": 0,
         }
         for words in (["list"], ["describe", "shop"], ["jobs", "shop"]):
             notes = [line.strip() for line in command("queue", *words).lines if " holds " in line]
@@ -74,6 +78,81 @@ def test_commands_name_the_limits_that_jobs_wait_for(storage: Server) -> None:
         assert any(line.split()[:3] == ["charge", "2/h", "2"] for line in command("queue", "describe", "shop").lines)
         jobs = as_json("queue", "jobs", "shop")["jobs"]
         assert [(job["state"], job["attempt"]) for job in jobs] == [("running", 1), *[("waiting", 0)] * 4]
+
+
+def build_shop(url: str, **limits: Any) -> RedBroker:
+    """Return an app whose queue has these limits, and a function whose jobs never end."""
+    app = RedBroker(url)
+    shop = app.queue("shop", partitions=1, drain_s=0, **limits)
+
+    @shop.function(result=True)
+    async def export() -> None:
+        await asyncio.Event().wait()
+
+    return app
+
+
+def list_rates() -> list[tuple[str, int]]:
+    return [(limit["rate"], limit["differing_processes"]) for limit in row()["limits"]]
+
+
+@pytest.mark.parametrize("through_worker", [False, True])
+def test_only_limits_of_live_processes_are_shown(storage: Server, through_worker: bool) -> None:
+    note = "the limit of the queue is missing or different in 1 of the processes"
+    with contextlib.ExitStack() as stack:
+        url = storage.unix_url
+        if through_worker:
+            worker = stack.enter_context(WorkerProcess(storage.url))
+            url = f"kafka://127.0.0.1:{worker.wait_ready()}"
+        stack.enter_context(running(build_shop(url)))
+        with running(build_shop(url, rate="8/s")):
+            wait_until(lambda: list_rates() == [("8/s", 1)])
+            assert f"shop: {note}" in command("queue", "describe", "shop").out
+            with running_console(storage.unix_url) as site:
+                assert note in site.text("/queues/shop")
+        assert list_rates() == []
+
+
+def test_the_most_common_limit_is_shown(storage: Server) -> None:
+    with contextlib.ExitStack() as stack:
+        for rate in ("2/s", "2/s", "8/s"):
+            stack.enter_context(running(build_shop(storage.unix_url, rate=rate)))
+        wait_until(lambda: row()["workers"] == 3 and list_rates() == [("2/s", 1)])
+
+
+def test_locked_jobs_without_a_permit_count_as_waiting(storage: Server) -> None:
+    async def lock_two_jobs() -> None:
+        async with Engine.open(Settings(storage_url=storage.url)) as engine:
+            share = engine.shares.of(await engine.topics.find("shop"), 0, "shop")
+            await share.acquire("ann", ShareLimits(lock_ms=300_000), end=4, max_records=2)
+            assert Backlog.from_share_state(await share.describe(), 4).running == 3
+
+    app = build_shop(storage.unix_url, max_running=1)
+    with running(app):
+        for _ in range(4):
+            app.queues["shop"].blocking.send(b'{"function": "export", "arguments": {}}')
+        wait_until(lambda: [limit["running"] for limit in row()["limits"]] == [1])
+        asyncio.run(lock_two_jobs())
+        assert (row()["waiting"], row()["running"]) == (3, 1)
+
+
+def test_cancel_and_run_say_what_still_happens(storage: Server, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("INFO")
+    has_ended = threading.Event()
+    app = RedBroker(storage.unix_url)
+    shop = app.queue("shop", max_running=1, drain_s=0)
+    export = shop.function(name="export", rate="9/s", result=True)(lambda: has_ended.wait(60))
+    with running(app):
+        try:
+            first = export.blocking.send()
+            wait_until(lambda: [limit["running"] for limit in row()["limits"]] == [1, 1])
+            second = export.options(delay="1h").blocking.send()
+            assert "still waits until its limits" in command("queue", "run", "shop", second.id).err
+            assert "may go on" not in command("queue", "cancel", "shop", second.id, "--yes").err
+            assert "may go on" in command("queue", "cancel", "shop", first.id, "--yes").err
+        finally:
+            has_ended.set()
+    assert "queues: shop (max_running=1, rate=9/s of function export)" in caplog.text
 
 
 def test_the_console_names_them(storage: Server) -> None:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final, NotRequired, TypedDict, cast
 
 from redbroker.admin.reports import ReportRequest, groups
 from redbroker.admin.reports.groups import GroupSnapshot
-from redbroker.admin.reports.queue_limits import LimitRow, load_limits
+from redbroker.admin.reports.queue_limits import LimitRow, count_running, load_limits
 from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
 from redbroker.base.logs import to_string_or_base64
@@ -217,17 +217,21 @@ async def _summarize_group(engine: Engine, group_snapshot: GroupSnapshot, reques
     dead_letters = None
     if request.sees_topic(dead_letter_topic):
         dead_letters = await _count_dead_letters(engine, dead_letter_topic)
+    limits = await load_limits(engine, name)
+    locked_count = sum(row["running"] or 0 for row in partitions)
+    running_count = count_running(locked_count, limits)
+    unlocked_count = sum(row["waiting"] or 0 for row in partitions)
     return {
         "queue": name,
-        "waiting": sum(row["waiting"] or 0 for row in partitions),
-        "running": sum(row["running"] or 0 for row in partitions),
+        "waiting": unlocked_count + locked_count - running_count,
+        "running": running_count,
         "retrying": sum(row["retrying"] or 0 for row in partitions),
         "delayed": sum(row["delayed"] or 0 for row in partitions),
         "dead_letters": dead_letters,
         "workers": len(group_snapshot["members"]),
         "oldest_s": group_snapshot["lag_s"],
         "paused": engine.topics.configs.is_paused(name),
-        "limits": await load_limits(engine, name),
+        "limits": limits,
         "error": None,
     }
 

@@ -368,7 +368,7 @@ class Instance:
 
     def _log_work(self, *, only_sends: bool) -> None:
         """Log the storage, and the queues and groups that this process works on."""
-        queues = [runner.queue.name for runner in self.jobs]
+        queues = [runner.describe() for runner in self.jobs]
         groups = [f"{subscription.group} ({subscription.topic.name})" for subscription in self._declared.subscriptions]
         work = ""
         if queues:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from fractions import Fraction
 
 from redbroker.base.arguments import check_whole_number
 from redbroker.base.durations import to_ms
@@ -10,6 +11,7 @@ from redbroker.engine.shares.limits import SPAN_UNITS_MS, Limit
 from redbroker.jobs.store import LIMIT_MAX, SPAN_MS_MAX
 
 RATE = re.compile(r"\s*([0-9][0-9_]{0,19})\s*/\s*(.+?)\s*")
+DECIMAL_RATE = re.compile(r"\s*([0-9]{0,9}\.[0-9]{1,9})\s*/\s*([smhd])\s*")
 
 
 def parse_limit(rate: str | None, max_running: int | None) -> Limit:
@@ -35,7 +37,7 @@ def parse_rate(rate: str) -> tuple[int, int]:
         raise TypeError(message)
     match = RATE.fullmatch(rate)
     if match is None or not match[2][-1].isalpha():  # a span needs its unit
-        raise ValueError(message)
+        raise ValueError(message + _suggest_whole_rate(rate))
     count, span = match.groups()
     try:
         starts_max = int(count)
@@ -45,3 +47,15 @@ def parse_rate(rate: str) -> tuple[int, int]:
     if not 1 <= starts_max <= LIMIT_MAX or span_ms < 1:
         raise ValueError(message)
     return starts_max, span_ms
+
+
+def _suggest_whole_rate(rate: str) -> str:
+    """Return advice for a rate with a decimal point: `1/2s` for `0.5/s`. It is empty if there is no such rate."""
+    match = DECIMAL_RATE.fullmatch(rate)
+    if match is None:
+        return ""
+    starts_max, unit_count = Fraction(match[1]).as_integer_ratio()
+    span_ms = unit_count * SPAN_UNITS_MS[match[2]]
+    if not 1 <= starts_max <= LIMIT_MAX or span_ms > SPAN_MS_MAX:
+        return ""
+    return f' Fix: rate="{Limit(starts_max, span_ms).rate}".'

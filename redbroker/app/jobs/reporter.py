@@ -1,4 +1,4 @@
-"""Counts the attempts of a process by function, and reports them to operators: see `redbroker/jobs/activity.py`.
+"""Reports the attempts and the limits of a process to operators: see `redbroker/jobs/activity.py`.
 
 A job only adds to numbers in memory. While there are jobs, what has changed is stored every few seconds.
 """
@@ -11,12 +11,14 @@ import logging
 import os
 import socket
 from bisect import bisect_left
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
 from redbroker.base.errors import KafkaError
+from redbroker.client.consumer.wakeup import Wakeup
+from redbroker.engine.shares.limits import NO_LIMIT, Limit
 from redbroker.jobs.activity import HOUR_MS, PERIOD_MS, Period, build_record_key
 
 if TYPE_CHECKING:
@@ -32,6 +34,8 @@ REPORT_INTERVAL_S = 2.0
 """How often changes are stored."""
 REFRESH_INTERVAL_S = 60.0
 """How often the running jobs are stored again if they are still the same."""
+LIMITS_INTERVAL_S = 15.0
+"""How often the limits are stored again, because a failover may lose them."""
 NO_ERROR = ""
 """For `note_error`: delete the error of a job, because it is finished."""
 RUNNING_MAX = 200
@@ -199,6 +203,40 @@ class Reporter:
         self._counted_totals[function] = totals
         stats.longest_s = 0.0
         self._has_unstored_counts = True
+
+
+class LimitReporter:
+    """Reports the limits of one member of a queue. `limits` are by function, or `WHOLE_QUEUE`."""
+
+    def __init__(self, store: QueueStore, queue: str, member_id: str, limits: Mapping[str, Limit]) -> None:
+        self._store = store
+        self._queue = queue
+        self._member_id = member_id
+        self._limits = {name: limit for name, limit in limits.items() if limit != NO_LIMIT}
+        self._wakeup = Wakeup()
+
+    def describe(self) -> str:
+        """Return the limits for the log: `max_running=8, rate=2/m of function report`."""
+        descriptions = []
+        for function, limit in self._limits.items():
+            arguments = {"rate": limit.rate, "max_running": limit.running_max}
+            description = " ".join(f"{name}={value}" for name, value in arguments.items() if value)
+            descriptions.append(f"{description} of function {function}" if function else description)
+        return ", ".join(descriptions)
+
+    def wake(self) -> None:
+        """Store the report now. Call it when the member has joined: Redis keeps no report without the group."""
+        self._wakeup.wake()
+
+    async def run(self) -> None:
+        """Store the report regularly, until cancelled."""
+        report = orjson.dumps([(function, *limit) for function, limit in self._limits.items()])
+        while True:
+            try:
+                await self._store.report("limits", {self._member_id: report})
+            except KafkaError as error:
+                log.debug("Queue %s: its limits will be reported later: %s", self._queue, error)
+            await self._wakeup.wait(asyncio.sleep(LIMITS_INTERVAL_S))
 
 
 def build_job_key(job: LockedJob) -> str:

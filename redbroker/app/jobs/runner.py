@@ -30,7 +30,7 @@ from redbroker.app.jobs.locks import JobLocks
 from redbroker.app.jobs.membership import ShareMembership
 from redbroker.app.jobs.parked_jobs import RemovedLimits
 from redbroker.app.jobs.records import BatchDecoder
-from redbroker.app.jobs.reporter import Reporter
+from redbroker.app.jobs.reporter import LimitReporter, Reporter
 from redbroker.app.jobs.scheduler import Scheduler
 from redbroker.app.jobs.stores import get_queue_store
 from redbroker.base.background import cancel_and_wait
@@ -114,7 +114,9 @@ class QueueRunner(Runner):
             queue, worker, sender, store, chain=self._chain, processes=processes, reporter=self.reporter
         )
         self._limiter = None
+        self._limit_reporter = None
         if limits := worker.collect_limits(queue.limit):
+            self._limit_reporter = LimitReporter(store, queue.name, member_id, limits)
             self._limiter = Limiter(
                 queue,
                 store,
@@ -178,6 +180,12 @@ class QueueRunner(Runner):
     def failure_message(self) -> str:
         return self.queue.failure_message
 
+    def describe(self) -> str:
+        """Return the name of the queue with its limits, for the log."""
+        if self._limit_reporter is None:
+            return self.queue.name
+        return f"{self.queue.name} ({self._limit_reporter.describe()})"
+
     def health(self) -> dict[str, Any]:
         """Return the state for `RedBroker.health`. `waiting` counts the jobs that can start, as far as known here."""
         counts = self._chain.counts
@@ -238,6 +246,8 @@ class QueueRunner(Runner):
         background_work += [scheduler.run() for scheduler in self._schedulers]
         if self._removed_limits is not None:
             background_work.append(self._removed_limits.run())
+        if self._limit_reporter is not None:
+            background_work.append(self._limit_reporter.run())
         self._background_tasks = [start(work, stops=False) for work in background_work]
         report_task = start(self.reporter.run())
         limit_tasks = [] if self._limiter is None else [start(self._limiter.run())]
@@ -248,6 +258,8 @@ class QueueRunner(Runner):
         self._fetcher.use_new_partitions()
         for scheduler in self._schedulers:
             scheduler.notify_topic_changed()
+        if self._limit_reporter is not None:
+            self._limit_reporter.wake()
         self._fetcher.wake()
 
     def _find_topic(self, name: str) -> Topic | None:

@@ -10,7 +10,7 @@ from pydantic import Field, TypeAdapter
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import Topic
 from redbroker.jobs.option_rules import SCHEDULES_MAX, find_worker_error
-from redbroker.jobs.store import BoundedString, Ms
+from redbroker.jobs.store import SPAN_MS_MAX, BoundedString, LimitNumber, Ms, Word
 from redbroker.wire.record_set import count_headers
 from redbroker.wire.records import HEADER_BYTES, build_batch, iter_records
 from redbroker.wire.validation import check_produced
@@ -28,8 +28,9 @@ VALUES_MAX_BY_CALL = {
     "wake": 250,
 }
 """The calls whose JSON arguments may contain more than `VALUES_MAX` values."""
-REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288}
+REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288, "limits": 65_536}
 Attempts = Annotated[int, Field(ge=0, le=10**9)]
+SpanMs = Annotated[int, Field(ge=0, le=SPAN_MS_MAX)]
 Seconds = Annotated[float, Field(ge=-1e12, le=1e12)]
 PERIODS = TypeAdapter[Any](
     Annotated[list[tuple[BoundedString, Ms, Ms, Attempts, Attempts, Seconds, Seconds]], Field(fail_fast=True)]
@@ -37,6 +38,10 @@ PERIODS = TypeAdapter[Any](
 """Validates a report on functions. Each row has the fields of `Period` in `jobs/activity.py`."""
 RUNNING = TypeAdapter(tuple[BoundedString, dict[BoundedString, Ms]])
 """Validates a report on running jobs: the process, and for how long each job has run."""
+REPORTED_LIMITS = TypeAdapter[Any](
+    Annotated[list[tuple[Word, LimitNumber, SpanMs, LimitNumber]], Field(fail_fast=True)]
+)
+"""Validates a report on limits. Each row has a function, and the fields of `Limit`."""
 
 
 def check_value_count(call_name: str, json: bytes) -> None:
@@ -93,7 +98,7 @@ def rebuild_job_batch(topic: Topic, batch: bytes, due_ms: int) -> bytes:
 def check_report(part: str, report_json: bytes) -> None:
     """Raise ValueError if a member's report is too large, or if the commands of operators could not read it.
 
-    `part` is "errors", "running" or "functions". `jobs/activity.py` describes their formats.
+    `part` is "errors", "running", "functions" or "limits". `jobs/activity.py` describes their formats.
     """
     if len(report_json) > REPORT_BYTES_MAX[part]:
         raise ValueError(f"A report on {part} can have at most {REPORT_BYTES_MAX[part]:,} bytes.")
@@ -107,6 +112,14 @@ def check_report(part: str, report_json: bytes) -> None:
         for _function, _start_ms, _first_ms, succeeded, failed, *_ in PERIODS.validate_python(rows, strict=True):
             if succeeded + failed == 0:
                 raise ValueError("A period has no attempts.")
+    if part == "limits":
+        report = orjson.loads(report_json)
+        rows = False
+        if isinstance(report, list):
+            rows = [tuple(row) if isinstance(row, list) else False for row in report]
+        for _function, starts_max, span_ms, _running_max in REPORTED_LIMITS.validate_python(rows, strict=True):
+            if starts_max and not span_ms:
+                raise ValueError("A rate has no span.")
     if part == "running":
         report = orjson.loads(report_json)
         fields = (report.get("process"), report.get("jobs")) if isinstance(report, dict) else False

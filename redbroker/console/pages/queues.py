@@ -34,7 +34,7 @@ JOB_PAGE_BYTES = 4 << 20
 """A page of jobs ends early after so many bytes, because it shows only the beginning of each."""
 RESULT_MESSAGES = {
     "cancel": "It is cancelled. A function that runs in a thread goes on until it asks, or its process stops.",
-    "run": "The job starts as soon as a process has room for it, unless the queue is paused.",
+    "run": "The job starts as soon as a process and the limits have room for it, unless the queue is paused.",
     "pause": "The queue is paused. Jobs that run now will finish.",
     "resume": "The queue continues.",
 }

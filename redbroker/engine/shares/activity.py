@@ -20,14 +20,15 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-Part = Literal["functions", "running", "errors"]
+Part = Literal["functions", "running", "errors", "limits"]
 LIMITS: Mapping[Part, tuple[int, int]] = {
     "functions": (3_900_000, 1_000),
     "running": (3_900_000, 1_000),
     "errors": (7 * 86_400_000, 5_000),
+    "limits": (3_900_000, 2_000),
 }
 """For each part: for how many ms it keeps a report, and how many reports it keeps."""
-AT_ONCE: Mapping[Part, int] = {"functions": 10, "running": 100, "errors": 1_000}
+AT_ONCE: Mapping[Part, int] = {"functions": 10, "running": 100, "errors": 1_000, "limits": 100}
 """For each part: how many reports one command reads."""
 READ_BYTES_MAX = 16 << 20
 

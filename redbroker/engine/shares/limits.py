@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import value_or_raise
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 WHOLE_QUEUE = ""
 """In place of the name of a function."""
 DECLARED_MS = 600_000
-"""Limits are shown for so long after the last call of a process that has them."""
+"""Limits stay stored for so long after the last call of a process that has them."""
 SPAN_UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms": 1}
 
 
@@ -104,13 +104,16 @@ class Limits:
         """Return whether a process with limits has run within `DECLARED_MS`. No job stays parked for longer."""
         return bool(await self._load_declared(GroupKeys(self._shares.prefix, queue).limits))
 
-    async def load_states(self, queue: str, topics: Sequence[Topic]) -> list[LimitState]:
-        """Return the limits that a process of the queue has declared last; that of the whole queue comes first.
+    async def load_states(
+        self, queue: str, topics: Sequence[Topic], limits: Mapping[str, Limit] | None = None
+    ) -> list[LimitState]:
+        """Return how much of each limit is used. `topics` are those of the queue's priorities.
 
-        `topics` are those of its priorities. The list is empty if no process with limits has run for `DECLARED_MS`.
+        `limits` are by function. The default is those of the last call for permits, if that is within `DECLARED_MS`.
         """
         key = GroupKeys(self._shares.prefix, queue).limits
-        limits = await self._load_declared(key)
+        if limits is None:
+            limits = await self._load_declared(key)
         if not limits:
             return []
         args: list[str | int] = ["", 0, 0, "", 0, 0]  # without a member, the script only reads

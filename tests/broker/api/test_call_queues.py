@@ -132,6 +132,8 @@ async def test_wrong_arguments_are_rejected(shop: Team) -> None:
         ("acknowledge", {"endings": [["accept", at, at, 0] for at in range(501)]}),
         ("report", {"texts": {"a": bytes(1_201)}}),
         ("report", {"part": "running", "texts": {"a": b"[]"}}),
+        ("report", {"part": "limits", "texts": {"a": b'[["f",1,0,0]]'}}),
+        ("report", {"part": "limits", "texts": {"a": b'[["f g",1,1,0]]'}}),
         ("report", {"part": "functions", "texts": {"a": b'[["f",0,0,0,0,0,0]]'}}),
         ("report", {"part": "functions", "texts": {"a": b'[["f",0,0,"1",0,0,0]]'}}),
     ]
