@@ -32,6 +32,7 @@ Partition: rb:{TOPIC:PARTITION}:…
         time             largest timestamp                       time_at      last offset of the batch that has it
         untimed          "<ms> <offset>": no batch before this offset has a timestamp; the janitor saw them at this time
         duplicates       duplicates of idempotent producers, counted so that WAIT covers the reply to them
+        delays           delayed records that were ever stored; it numbers them, see lua/lib/delayed.lua
         rid              replication id of the master that wrote last; or its tokens, see redis/service/library.py
         epoch            leader epoch; grows when the replication id is another one
         since            first offset of this epoch              bumped       when it began, until replicas have it

@@ -14,6 +14,8 @@ from redbroker.base.units import parse_time_ms
 
 INTERVAL_MS_MIN = 1_000
 ZONE_NAME = re.compile(r"[!-~]{0,100}")
+CRON_STEP = re.compile(r"/(\d+)")
+CRON_FIELDS_FROM_LAST = (("days", 7), ("months", 12), ("days", 31), ("hours", 24), ("minutes", 60), ("seconds", 60))
 
 
 def encode_timetable(every: Duration, tz: str) -> str:
@@ -24,11 +26,41 @@ def encode_timetable(every: Duration, tz: str) -> str:
     if isinstance(every, str):
         every = _join_lines(every)
     is_cron = isinstance(every, str) and " " in every.strip() and parse_time_ms(every) is None
-    times = str(every) if is_cron else f"{to_ms('every', every)}ms"
+    times = str(every) if is_cron else f"{_to_interval_ms(every)}ms"
     find_next_time_ms(times, tz, after_ms=0)  # raises if there is no such time
     if not is_cron and not ZONE_NAME.fullmatch(str(tz)):
         tz = "UTC"  # an interval ignores `tz`, so that can be anything
     return f"{tz} {times}"
+
+
+def _to_interval_ms(every: Duration) -> int:
+    """Convert an interval to milliseconds. Raises ValueError, with the value as it was written, if it is too short."""
+    interval_ms = to_ms("every", every)
+    if interval_ms < INTERVAL_MS_MIN:  # after the rounding, which may reach the minimum
+        return to_ms("every", every, min_ms=INTERVAL_MS_MIN)
+    return interval_ms
+
+
+def list_timetable_warnings(every: Duration | None, tz: str) -> list[str]:
+    """Return a warning for each part of `every` and `tz` that is accepted, but does not do what it says."""
+    if every is None:
+        return [] if tz == "UTC" else [f"tz = {tz!r} has no effect without every=. Fix: remove it."]
+    times, _ = split_timetable(encode_timetable(every, tz))
+    if " " not in times:
+        if tz == "UTC":
+            return []
+        return [
+            f"tz = {tz!r} has no effect on the interval every = {every!r}, which counts from 1970 in UTC. Fix: remove"
+            ' tz, or write the times as for cron, such as every="0 3 * * *".'
+        ]
+    warnings = []
+    for field, (unit, size) in zip(reversed(times.split()), CRON_FIELDS_FROM_LAST, strict=False):
+        if any(int(step) > size for step in CRON_STEP.findall(field)):
+            warnings.append(
+                f"every = {every!r}: a step above {size} {unit} matches only the first value of {field!r}. Fix: write"
+                ' an interval, such as every="90m".'
+            )
+    return warnings
 
 
 def split_timetable(timetable: str) -> tuple[str, str]:

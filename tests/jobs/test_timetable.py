@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from redbroker.jobs.timetable import encode_timetable, find_next_time_ms, split_timetable
+from redbroker.jobs.timetable import encode_timetable, find_next_time_ms, list_timetable_warnings, split_timetable
 
 BERLIN = "Europe/Berlin"
 
@@ -67,3 +67,27 @@ def test_time_zones_are_known_where_the_system_has_none() -> None:
         [sys.executable, "-c", program], env=os.environ | {"PYTHONTZPATH": ""}, capture_output=True, text=True
     )
     assert (ended.stdout, ended.stderr) == ("Europe/Berlin 0 3 * * *\n", "")
+
+
+@pytest.mark.parametrize(
+    ("every", "tz", "expected"),
+    [
+        (None, "Mars/X", "no effect without every="),
+        ("1d", BERLIN, "no effect on the interval"),
+        ("*/90 * * * *", "UTC", "above 60 minutes"),
+        ("0 */36 * * *", BERLIN, "above 24 hours"),
+    ],
+)
+def test_what_has_no_effect_gets_a_warning(every: str | None, tz: str, expected: str) -> None:
+    [warning] = list_timetable_warnings(every, tz)
+    assert expected in warning
+
+
+@pytest.mark.parametrize(("every", "tz"), [(None, "UTC"), ("90m", "UTC"), ("*/60 */2 * * *", BERLIN)])
+def test_ordinary_times_get_no_warning(every: str | None, tz: str) -> None:
+    assert list_timetable_warnings(every, tz) == []
+
+
+def test_a_short_interval_is_reported_as_it_was_written() -> None:
+    with pytest.raises(ValueError, match="every = 0 is wrong"):
+        encode_timetable(0, "UTC")

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Protocol, get_args
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.django_connections import call_with_connections, close_broken_connections, uses_django
 from redbroker.app.calls.hooks import Hook, enter_hooks, enter_sync_hooks
+from redbroker.app.calls.permit import START_PERMIT, wait_for_fresh_permit
 from redbroker.app.calls.threads import Threads
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall, InboxCounts
 from redbroker.base.background import get_running_loop_or_none
@@ -207,9 +208,11 @@ class Handler:
         if self._in_child is not None:
             return await self._call_in_child(self._in_child, context)
         args, kwargs = self._bind(value, context)
+        if self.is_async and uses_django():
+            await close_broken_connections()
+        if START_PERMIT.get() is not None:  # this saves a coroutine for each call without limits
+            await wait_for_fresh_permit()
         if self.is_async:
-            if uses_django():
-                await close_broken_connections()
             result = await self._function(*args, **kwargs)
             return await self._finish_returned_work(result) if type(result) in UNSTARTED_TYPES else result
         # A synchronous decorator can return the coroutine of an async function, which the event loop must await.
@@ -267,6 +270,7 @@ class Handler:
         async with function.processes.child() as child:
             if limit is not None:
                 limit.reschedule(loop.time() + left_s)
+            await wait_for_fresh_permit()
             return await function.run(child, context)
 
     async def _await_in_time_limit(self, work: Awaitable[Any]) -> Any:

@@ -12,6 +12,7 @@ from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.jobs.option_rules import check_unique, find_unique_key_error, find_worker_error
 from redbroker.jobs.records import GENERATED_ID, ID_HEADER, RESERVED_HEADERS, RESULT_HEADER
+from redbroker.jobs.timetable import list_timetable_warnings
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
@@ -96,6 +97,12 @@ def warn_of_worker_limits(record: EncodedRecord | ProducerRecord, schedule_name:
     """Log a warning once if a worker would reject a waiting job or a schedule, which Redis itself accepts."""
     if error := find_worker_error(len(record.headers), schedule_name, timetable):
         warn_once(f"Topic {record.topic}: a job or schedule cannot be stored with a kafka:// URL: {error.message}")
+
+
+def warn_of_timetable(every: Duration | None, tz: str) -> None:
+    """Log a warning once if `every` or `tz` does not do what it says. Raises ValueError if one is wrong."""
+    for warning in list_timetable_warnings(every, tz):
+        warn_once(warning)
 
 
 def _encode_key(key: Any) -> Any:

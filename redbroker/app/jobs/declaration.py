@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
+from redbroker.app.jobs.checked_options import warn_of_timetable
 from redbroker.app.jobs.function import FunctionQueue, JobFunction
 from redbroker.app.jobs.job import Job, parse_result_keep_ms
 from redbroker.app.jobs.limits import parse_limit
@@ -140,7 +141,8 @@ class FunctionDeclaration:
                      If it catches the CancelledError and returns, that counts as a success
         priority     the default for its jobs: high, normal or low, if the queue has priorities
         result       the default for its jobs: True or a duration stores their state and what they return
-        every, tz    send a job without arguments again and again, as `Queue.every` does
+        every, tz    send a job without arguments again and again, as `Queue.every` does. These jobs have no
+                     status and no result: `result` applies only to those that you send
         own_process  run a synchronous function in child processes, which a cancellation kills
         supplied     the names of parameters that a decorator of the function fills. They are not part of a job
         rate         how many of its attempts may start within any span of this length, in all processes together, such
@@ -182,6 +184,8 @@ class FunctionDeclaration:
             self._add_function(function_name, target)
             if every is not None:
                 queue.every(every, scheduled_value, unique=function_name, tz=tz, priority=priority)
+            else:
+                warn_of_timetable(every, tz)
             return JobFunction(queue, function, function_name, signature, options)
 
         return declare if function is None else declare(function)

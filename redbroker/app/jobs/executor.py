@@ -13,6 +13,7 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING
 
+from redbroker.app.calls.permit import START_PERMIT
 from redbroker.app.calls.threads import HELD_BY_THREADS
 from redbroker.app.jobs.locked_partition import TOPIC_DELETED_CODES, LockedJob
 from redbroker.base.background import TaskSet
@@ -126,6 +127,7 @@ class JobExecutor:
                 if permit is None:
                     return
                 HELD_BY_THREADS.set(permit)
+                START_PERMIT.set(permit)
                 process = partial(process, start_by_s=permit.start_by_s)
             # Only a job with a `unique` key can be cancelled here, and that key is in a header.
             if job.record.headers and await self._was_cancelled(job):

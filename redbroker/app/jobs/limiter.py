@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.app.calls.permit import Permit, compute_fresh_s
 from redbroker.app.jobs.locks import RENEWALS_PER_LOCK
 from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
 from redbroker.app.jobs.parked_jobs import PROBE_S, ParkedJobs
@@ -52,25 +53,6 @@ class Room(NamedTuple):
 
     jobs: int = 0
     rate_due_ms: int | None = None
-
-
-class Permit:
-    """Lets one job run. It is given back when the job's task, and each thread that this has started, have ended."""
-
-    def __init__(self, give_back: Callable[[], None], start_by_s: float) -> None:
-        self._give_back = give_back
-        self._user_count = 1
-        self.start_by_s = start_by_s
-        """After this time of the app's clock, the lease may have ended, so the function must not begin."""
-
-    def hold(self) -> None:
-        self._user_count += 1
-
-    def release(self) -> None:
-        self._user_count -= 1
-        if not self._user_count:
-            self._give_back()
-            self._give_back = lambda: None  # a task that the job has left behind can hold it again
 
 
 class Request(NamedTuple):
@@ -112,6 +94,7 @@ class Limiter:
         self._waiting = waiting
         self._find_function = find_function
         self._on_room = on_room
+        self._fresh_s = {name: compute_fresh_s([limit, limits[WHOLE_QUEUE]], clock) for name, limit in limits.items()}
         self._indexes = {name: index for index, name in enumerate(limits)}
         self._functions = [name for name in limits if name != WHOLE_QUEUE]
         self._limits_queue = any(limits[WHOLE_QUEUE])
@@ -119,6 +102,7 @@ class Limiter:
         self._rooms = dict.fromkeys(limits, Room())
         self._held_counts = Counter[str]()  # the permits of this process, by limit
         self._requests = list[Request]()
+        self._renewals = list[Request]()  # of jobs whose permit is spent. They stay here until they get a new one
         self._call_count = 0
         self._probed_s = -math.inf
         self._wakeup = Wakeup()
@@ -177,9 +161,19 @@ class Limiter:
         """Return a permit for a job, which the caller must release. Without room, put the job back and return None."""
         name = self._find_limit_name(job)
         if name is None:
-            return Permit(lambda: None, start_by_s=math.inf)
+            return Permit(lambda: None, self._clock)
+        return await self._ask(job, name, self._requests)
+
+    async def _take_again(self, job: LockedJob, name: str) -> Permit:
+        """Wait for a new permit for a job whose permit is spent. It comes before the other jobs of this process."""
+        permit = await self._ask(job, name, self._renewals)
+        assert permit is not None
+        return permit
+
+    async def _ask(self, job: LockedJob, name: str, requests: list[Request]) -> Permit | None:
+        """Add a request for a permit to `requests`, and wait for the answer."""
         request = Request(job, name, asyncio.get_running_loop().create_future())
-        self._requests.append(request)
+        requests.append(request)
         self._wakeup.wake()
         try:
             return await request.permit
@@ -218,10 +212,13 @@ class Limiter:
         Raises KafkaError if a permission is missing. After another error, no job starts until a call succeeds.
         """
         async with self._exchange_lock:
-            requests = self._requests[:PERMITS_PER_CALL_MAX]
+            self._renewals = [request for request in self._renewals if not request.permit.done()]
+            renewals = self._renewals[:PERMITS_PER_CALL_MAX]
+            requests = self._requests[: PERMITS_PER_CALL_MAX - len(renewals)]
             try:
-                refused = await self._request_permits(requests)
-                await self._put_back(refused)
+                refused = await self._request_permits([*renewals, *requests])
+                renewed_jobs = {request.job for request in renewals}
+                await self._put_back([request for request in refused if request.job not in renewed_jobs])
                 await self._wake_parked()
             except KafkaError as error:
                 if error.code in PERMISSION_DENIED_CODES:
@@ -237,7 +234,7 @@ class Limiter:
                         request.job.finish("return")  # this does nothing if it is parked
                         request.permit.set_result(None)
                 self._requests = [request for request in self._requests if not request.permit.done()]
-            if self._requests:
+            if self._requests and len(renewals) < PERMITS_PER_CALL_MAX:
                 self._wakeup.wake()
 
     async def _request_permits(self, requests: Sequence[Request]) -> list[Request]:
@@ -247,7 +244,7 @@ class Limiter:
         wanted = [self._indexes[request.name] for request in requests]
         call = partial(self._store.take_permits, self._member_id, self._call_count, self._queue.lock_ms, limits, wanted)
         # Both times count from the request: this process may stall, and the clock of a test may jump, before the reply.
-        start_by_s = self._clock.now_s() + self._queue.lock_ms / 1000
+        sent_s = self._clock.now_s()
         sent_ms = self._clock.now_ms()
         grants, rooms = await call_with_retries(call)
         for name, (job_count, wait_ms) in zip(self._limits, rooms, strict=True):
@@ -261,7 +258,14 @@ class Limiter:
                 refused.append(request)
                 continue
             self._held_counts.update({request.name, WHOLE_QUEUE})
-            permit = Permit(partial(self._give_back, request.name), start_by_s)
+            permit = Permit(
+                partial(self._give_back, request.name),
+                self._clock,
+                requested_s=sent_s,
+                lease_s=self._queue.lock_ms / 1000,
+                fresh_s=self._fresh_s[request.name],
+                take_again=partial(self._take_again, request.job, request.name),
+            )
             if request.permit.cancelled():
                 permit.release()
             else:
@@ -311,14 +315,20 @@ class Limiter:
     # --- waiting -------------------------------------------------------------------------------------------------
 
     @property
+    def _awaited_names(self) -> set[str]:
+        """The limits under which jobs are parked, or wait for a new permit."""
+        renewal_names = {request.name for request in self._renewals if not request.permit.done()}
+        return renewal_names | self._parked.functions
+
+    @property
     def next_room_ms(self) -> int | None:
         """When a rate for which jobs may wait has room again; None if there is no such rate."""
-        due_times_ms = [self._rooms[name].rate_due_ms for name in (WHOLE_QUEUE, *self._parked.functions)]
+        due_times_ms = [self._rooms[name].rate_due_ms for name in (WHOLE_QUEUE, *self._awaited_names)]
         return min((due_ms for due_ms in due_times_ms if due_ms is not None), default=None)
 
     async def _sleep(self) -> None:
         """Sleep until the lease must be renewed, a rate has room, or other processes may have made room."""
-        awaited_names = set(self._parked.functions)
+        awaited_names = self._awaited_names
         if not self.has_queue_room:
             awaited_names.add(WHOLE_QUEUE)
         needs_poll = any(self._rooms[name].rate_due_ms is None for name in awaited_names)

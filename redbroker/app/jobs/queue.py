@@ -26,7 +26,13 @@ from typing_extensions import TypeVar
 
 from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.blocking_queue import BlockingQueue
-from redbroker.app.jobs.checked_options import CheckedOptions, check_job_options, check_waiting_job, join_headers
+from redbroker.app.jobs.checked_options import (
+    CheckedOptions,
+    check_job_options,
+    check_waiting_job,
+    join_headers,
+    warn_of_timetable,
+)
 from redbroker.app.jobs.declaration import FunctionDeclaration
 from redbroker.app.jobs.job_results import find_result_type
 from redbroker.app.jobs.plain import build_unsupported_error, check_limits_supported, prepare_kafka_group
@@ -53,7 +59,6 @@ from redbroker.jobs.records import (
     parse_function_name,
 )
 from redbroker.jobs.repeated import call_with_retries
-from redbroker.jobs.timetable import encode_timetable
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -275,6 +280,8 @@ class Queue(Generic[V]):
         options = check_job_options(
             self.options, key=key, headers=headers, delay=delay, at=at, unique=unique, priority=priority, result=result
         )
+        if every is None and tz != "UTC":
+            warn_of_timetable(every, tz)
         needs_redbroker = delay is not None or at or unique or result
         if needs_redbroker and self._waiting_jobs.store.has_only_kafka_apis:
             raise build_unsupported_error(self.name, "delay=, at=, every=, unique= or result=")
@@ -298,6 +305,7 @@ class Queue(Generic[V]):
             if unique is None or delay is not None or at is not None or result:
                 raise ValueError("every= needs unique=, the name of the schedule, and no delay, at or result.")
             check_schedule_name(unique)
+            warn_of_timetable(every, tz)
             record = await self.sender.encode(options.topic, value, key=options.key, headers=options.headers)
             await self._waiting_jobs.schedule(record, every, tz, unique)
             return SentJob(unique)
@@ -396,7 +404,7 @@ class Queue(Generic[V]):
         """
         if self.sender.is_running:
             raise RuntimeError('The app is running. Fix: `await queue.send(…, every="…", unique="…")`.')
-        encode_timetable(every, tz)  # raises if one of them is wrong
+        warn_of_timetable(every, tz)  # raises if one of them is wrong
         check_schedule_name(unique)
         options = check_job_options(self.options, key=key, headers=headers, priority=priority)
         if any(schedule["unique"] == unique and schedule["priority"] != priority for schedule in self.schedules):

@@ -135,7 +135,7 @@ class AppTest:
     - The rules of the cluster have their defaults. Set yours in the environment: `REDBROKER_MESSAGE_BYTES_MAX=10MB`.
     - Several apps share the schema registry, and the rules of the first. For a name, `send` and `sent` use the types of
       the first app that declares the topic.
-    - Delayed jobs that are due at the same time run in any order, as on a server.
+    - Up to 200 delayed jobs of a partition that are due at the same time keep their order, as on a server.
     """
 
     def __init__(self, hosts: list[Host], start: datetime | None = None, queues: Collection[str] | None = None) -> None:

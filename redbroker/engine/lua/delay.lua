@@ -15,6 +15,7 @@
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock share_ranges delayed write_for_wait
 
+local NUMBERS = 2147483648 -- so many fit in a batch
 local SAMPLES = 5 -- each call looks at so many unique keys, and deletes those that are free
 
 local stored_topic_id, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
@@ -44,6 +45,7 @@ if unique_key ~= '' then
   redis.call('HSET', unique, unique_key, id .. ' -1')
 end
 
-store_delayed(delayed, delayed_batches, id, unique_key, due_ms, batch)
+local number = redis.call('HINCRBY', state, 'delays', 1) % NUMBERS
+store_delayed(delayed, delayed_batches, id, unique_key, due_ms, with_number(batch, number))
 if redis.call('ZRANGE', delayed, 0, 0)[1] == id .. unique_key then announce_delayed(shares) end
 return id

@@ -20,6 +20,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys, ShareKeys
 from redbroker.engine.loads import count_reply
 from redbroker.engine.scripts import script
+from redbroker.wire.records import EPOCH_END, LENGTH_END
 
 if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
@@ -31,6 +32,7 @@ ID_CHARACTERS = 16
 UNIQUE_KEY_BYTES_MAX = 1_000
 NEXT_BYTES = 4 << 20
 """One call reads no more values when it has this many bytes."""
+NO_EPOCH = (-1).to_bytes(4, signed=True)
 APPENDED = 10**15
 """Larger than all times: the ids of appended records follow in the key `delayed`."""
 
@@ -79,6 +81,13 @@ def new_id() -> str:
 def make_lookup_key(id: str) -> str:
     """Return the unique key for a record that has none from its sender, but must be found again by its id."""
     return f" {id}"
+
+
+def _remove_number(batch: bytes) -> bytes:
+    """Return a waiting batch as it was sent, without the number that `lua/lib/delayed.lua` describes."""
+    if len(batch) < EPOCH_END:
+        return batch
+    return batch[:LENGTH_END] + NO_EPOCH + batch[EPOCH_END:]
 
 
 async def read_fields(
@@ -177,7 +186,10 @@ class Delayed:
         script_keys = keys.state, keys.shares, share_keys.held, keys.delayed, keys.delayed_batches, keys.unique
         reply = await self._write(topic, "cancel_delayed", script_keys, (group, unique, id, only))
         is_cancelled, record_id, *batch_and_offset = count_reply(reply)
-        return CancelledRecord(record_id.decode(), *batch_and_offset) if is_cancelled else None
+        if not is_cancelled:
+            return None
+        batch, offset = batch_and_offset
+        return CancelledRecord(record_id.decode(), _remove_number(batch), offset)
 
     async def make_due_now(self, topic: Topic, partition: int, record: DelayedRecord) -> bool:
         """Make a waiting record due now, and replace its batch by `record.batch`. Return False if it waits no more."""
@@ -246,7 +258,7 @@ class Delayed:
         unique_keys = [member[ID_CHARACTERS:].decode() for member in members]
         batches = await read_fields(self._storage, keys.delayed_batches, ids, max_bytes)
         return [
-            DelayedRecord(int(float(due_ms)), id, unique, batch)
+            DelayedRecord(int(float(due_ms)), id, unique, _remove_number(batch))
             for due_ms, id, unique, batch in zip(due_times, ids, unique_keys, batches, strict=False)
             if batch  # a record without a batch has been appended to the log already
         ]

@@ -3,6 +3,9 @@
 -- The sorted set `delayed` has "<id, 16 characters><unique key>" of each record, scored by the time when it is due.
 -- `delayed_batches` has the batches by id, so that nothing reads a large batch only to know when it is due.
 --
+-- Ids are random, so a number orders the records that have the same time and are appended by one call. It stands in
+-- the place of the batch's leader epoch, which no checksum covers, and which readers get from the log. It may be -1.
+--
 -- When a record is in the log, its id stays in `delayed` for KEPT_MS, with the score APPENDED plus the current time. So
 -- a call that is repeated with the same id does not store the record again.
 --
@@ -15,6 +18,7 @@ local APPENDED, KEPT_MS, EXPIRED_MAX = 1e15, 120000, 1000
 local SOON_MS = 6000 -- members ask more often than that
 -- The length of an id.
 local ID = 16
+local NUMBER_AT = 13 -- the position of the leader epoch in a batch
 
 -- Returns whether a call with this id has succeeded before.
 local function is_done(delayed, id)
@@ -37,18 +41,46 @@ local function store_delayed(delayed, delayed_batches, id, unique_key, due_ms, b
   end
 end
 
--- Returns the members of `delayed` that are due, and their batches.
+-- Returns a batch with a number in the place of its leader epoch.
+local function with_number(batch, number)
+  local bytes = {}
+  for i = 4, 1, -1 do
+    bytes[i] = string.char(number % 256)
+    number = math.floor(number / 256)
+  end
+  return string.sub(batch, 1, NUMBER_AT - 1) .. table.concat(bytes) .. string.sub(batch, NUMBER_AT + 4)
+end
+
+-- Returns whether a due record belongs before another one in the log.
+local function is_earlier(record, other)
+  if record.due_ms ~= other.due_ms then return record.due_ms < other.due_ms end
+  if record.number ~= other.number then return record.number < other.number end
+  return record.rank < other.rank
+end
+
+-- Returns the members of `delayed` that are due, and their batches, by due time and number.
 local function due_records(delayed, delayed_batches, now)
-  local members, batches, bytes = {}, {}, 0
-  for _, member in ipairs(redis.call('ZRANGEBYSCORE', delayed, '-inf', now, 'LIMIT', 0, DUE_MAX)) do
+  local due = redis.call('ZRANGEBYSCORE', delayed, '-inf', now, 'WITHSCORES', 'LIMIT', 0, DUE_MAX)
+  local records = {}
+  local bytes = 0
+  for i = 1, #due, 2 do
+    local member = due[i]
     local batch = redis.call('HGET', delayed_batches, string.sub(member, 1, ID))
     if batch then
-      members[#members + 1], batches[#batches + 1] = member, batch
+      local number = struct.unpack('>i4', batch, NUMBER_AT)
+      records[#records + 1] = {member = member, batch = batch, due_ms = tonumber(due[i + 1]), number = number, rank = i}
       bytes = bytes + #batch
       if bytes >= DUE_BYTES then break end
     else
       redis.call('ZREM', delayed, member) -- Redis has evicted the batches
     end
+  end
+  table.sort(records, is_earlier)
+  local members = {}
+  local batches = {}
+  for i, record in ipairs(records) do
+    members[i] = record.member
+    batches[i] = record.batch
   end
   return members, batches
 end
