@@ -19,7 +19,8 @@
 --   declared_ms            the time of that call
 --   holders                a line for each process that runs jobs: "<member> <call> <end> <grants> <name> <count> …".
 --                          Its lease has an `end`. `grants` is the reply to its last `call`
---   starts <span> <name>   "<time> <count> …": the attempts that have started within the span, the oldest first
+--   starts <span> <name>   "<time> <count> …": the attempts that have started within the span, the oldest first. A
+--                          deploy can change the span, so a limit counts the starts in all logs with its name
 --   needed_ms              when the last lease and the last span end
 --
 -- A name is `=` and the name of a function, or only `=` for the whole queue.
@@ -59,21 +60,46 @@ local function read_holders()
   return lines, running, own_holder
 end
 
--- Returns a limit with its log of starts. `started` is their number within the span.
+-- Returns the fields with logs of starts, by the name of their limit.
+local function list_logs()
+  local fields_by_name = {}
+  for _, field in ipairs(redis.call('HKEYS', limits)) do
+    local name = string.match(field, '^starts %d+ (.*)$')
+    if name then
+      fields_by_name[name] = fields_by_name[name] or {}
+      table.insert(fields_by_name[name], field)
+    end
+  end
+  return fields_by_name
+end
+
+local log_fields = list_logs()
+
+-- Adds the starts within the span of a limit from one stored log. Only those of its own log are stored again.
+local function read_starts(limit, field)
+  local is_own_log = field == limit.field
+  for time_ms, count in string.gmatch(redis.call('HGET', limits, field), '(%d+) (%d+)') do
+    -- If the clock was set back, a start is in the future. It must not count for longer than one span.
+    local is_ahead = tonumber(time_ms) > now
+    local entry = {time_ms = math.min(tonumber(time_ms), now), count = tonumber(count)}
+    if is_own_log and is_ahead then limit.has_changed = true end
+    if entry.time_ms + limit.span_ms > now and (is_own_log or not is_ahead) then
+      table.insert(is_own_log and limit.log or limit.other_starts, entry)
+      limit.started = limit.started + entry.count
+    end
+  end
+end
+
+-- Returns a limit with its log of starts, and the `other_starts` of other spans. `started` is the number of all these.
 local function read_limit(name, starts_max, span_ms, running_max)
   local limit = {name = name, starts_max = starts_max, span_ms = span_ms, running_max = running_max}
   limit.field = string.format('starts %.0f ', span_ms) .. name
   limit.log = {}
   limit.started = 0
+  limit.other_starts = {}
   if starts_max == 0 then return limit end
-  for time_ms, count in string.gmatch(redis.call('HGET', limits, limit.field) or '', '(%d+) (%d+)') do
-    -- If the clock was set back, a start is in the future. It must not count for longer than one span.
-    local entry = {time_ms = math.min(tonumber(time_ms), now), count = tonumber(count)}
-    limit.has_changed = limit.has_changed or tonumber(time_ms) > now
-    if entry.time_ms + span_ms > now then
-      limit.log[#limit.log + 1] = entry
-      limit.started = limit.started + entry.count
-    end
+  for _, field in ipairs(log_fields[name] or {}) do
+    read_starts(limit, field)
   end
   return limit
 end
@@ -106,8 +132,14 @@ end
 -- Returns the ms until the rate of a limit allows another start; 0 if it does now.
 local function find_rate_wait_ms(limit)
   local started = limit.started
+  if started < limit.starts_max then return 0 end
+  local entries = {unpack(limit.log)}
+  for _, entry in ipairs(limit.other_starts) do
+    entries[#entries + 1] = entry
+  end
+  table.sort(entries, function(one, other) return one.time_ms < other.time_ms end)
   local wait_ms = 0
-  for _, entry in ipairs(limit.log) do
+  for _, entry in ipairs(entries) do
     if started < limit.starts_max then break end
     started = started - entry.count
     wait_ms = entry.time_ms + limit.span_ms - now
@@ -144,13 +176,15 @@ local function take(limit)
   if limit.starts_max > 0 and not is_repeated then add_start(limit) end
 end
 
--- Returns the fields with logs whose starts count no more. They remain if a limit is removed, or gets another span.
+-- Returns the fields with logs whose starts are older than their span and than `longest_ms`. They remain if a limit is
+-- removed, or gets another span.
 local function list_ended_logs()
   local fields = {}
   for _, field in ipairs(redis.call('HKEYS', limits)) do
     local span_ms = string.match(field, '^starts (%d+) ')
     local newest_ms = span_ms and string.match(string.sub(redis.call('HGET', limits, field), -40), '(%d+) %d+$')
-    if span_ms and tonumber(newest_ms or 0) + tonumber(span_ms) <= now then fields[#fields + 1] = field end
+    local has_ended = span_ms and tonumber(newest_ms or 0) + math.max(tonumber(span_ms), longest_ms) <= now
+    if has_ended then fields[#fields + 1] = field end
   end
   return fields
 end

@@ -111,3 +111,15 @@ async def test_a_full_redis_gives_permits(valkey: Server) -> None:
             assert await Process(engine, "ann", Limit(1, HOUR_MS)).take([0, 0]) == [True, False]
         finally:
             valkey.command("CONFIG", "SET", "maxmemory", "0")
+
+
+@pytest.mark.parametrize("span_ms", [HOUR_MS // 2, HOUR_MS + 60_000, 24 * HOUR_MS])
+async def test_a_rate_with_another_span_counts_the_earlier_starts(engine: Engine, span_ms: int) -> None:
+    old = Process(engine, "old", Limit(3, HOUR_MS))
+    new = Process(engine, "new", Limit(4, span_ms))
+    assert await old.take([0, 0]) == [True, True]
+    assert await new.take([0]) == [True]
+    assert await old.take([0]) == [False]
+    assert await new.take([0, 0]) == [True, False]
+    [(_, wait_ms), _] = new.rooms
+    assert span_ms - 60_000 < wait_ms <= span_ms
