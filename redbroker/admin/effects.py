@@ -241,7 +241,8 @@ def _describe_impact(
         yield f"The workers of {owner} run all jobs again that are still in the topic: {jobs}."
     elif impact.repeated:
         finished_noun = noun.removeprefix("un")  # "unfinished job" becomes "finished job"
-        yield f"{subject} runs {_format_count(impact.repeated, finished_noun, topic)} again."
+        exception = ", except cancelled ones with `result=`" if kind == "jobs" else ""
+        yield f"{subject} runs {_format_count(impact.repeated, finished_noun, topic)} again{exception}."
     if kind == "internal":
         yield f"{topic.name} belongs to the state of {owner}, whose results can be wrong until it is reset."
 

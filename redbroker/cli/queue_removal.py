@@ -35,8 +35,8 @@ def empty(
     """Remove the waiting, delayed and retrying jobs, also while services run. Schedules and dead letters stay.
 
     The unique strings of these jobs become free, and their status is cancelled. Their records stay until `keep` ends,
-    so `group seek` can run them. `topic trim --before end` and `group seek --to end` also remove delayed jobs, but not
-    with a Kafka login.
+    so `group seek` can run those without `result=`. The others are skipped as long as their status is stored.
+    `topic trim --before end` and `group seek --to end` also remove delayed jobs, but not with a Kafka login.
     """
     from redbroker.admin.queue_removal import empty_queue, plan_emptying
 

@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.activity import Part
     from redbroker.engine.shares.deliveries import JobDelivery
-    from redbroker.engine.shares.results import Results, StoredJob
+    from redbroker.engine.shares.results import MayRun, Results, StoredJob
     from redbroker.jobs.store import Ending, HeldLimit, OnDead, Wait
     from redbroker.machines.share_group import ShareHeartbeat
 
@@ -317,7 +317,7 @@ class RedisStore:
 
     async def begin(
         self, id: str, attempt: int, lock_ms: int, keep_ms: int, delivery: JobDelivery | None = None
-    ) -> bool:
+    ) -> MayRun:
         """Store that an attempt at a job runs, for `lock_ms`. Return False if the job was cancelled."""
         error = encode_no_result(id, self._queue, "cancelled")
         return await self._results.begin(
@@ -400,7 +400,7 @@ class RedisStore:
     async def park(self, topic: Topic, number: int, member: str, function: str, offsets: Sequence[int]) -> int:
         """Let jobs that a member has locked wait for the limit of their function, and return their number."""
         share = self._engine.shares.of(topic, number, self._queue)
-        return await park_jobs(self._engine.storage, share, member, function, offsets)
+        return await park_jobs(self._engine.storage, share, member, function, offsets, self._engine.shares.park_ms)
 
     async def wake(self, topic: Topic, number: int, counts: Mapping[str, int]) -> list[tuple[int, int]]:
         """Let members lock the oldest parked jobs of each function in `counts`, at most so many."""

@@ -15,7 +15,7 @@ from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.activity import Part
 from redbroker.engine.shares.delayed import APPENDED, ID_CHARACTERS, UNIQUE_KEY_BYTES_MAX
 from redbroker.engine.shares.deliveries import JobDelivery
-from redbroker.engine.shares.results import StoredJob
+from redbroker.engine.shares.results import MayRun, StoredJob
 from redbroker.engine.shares.shares import ACKNOWLEDGEMENTS_PER_CALL_MAX, Acknowledgement, AcquiredRange, ShareLimits
 
 if TYPE_CHECKING:
@@ -152,8 +152,11 @@ class Calls(Protocol):
 
     async def begin(
         self, id: str, attempt: Count, lock_ms: Ms, keep_ms: Ms, delivery: JobDelivery | None = None
-    ) -> bool:
-        """Store that an attempt at a job runs, for `lock_ms`. Return False if the job was cancelled."""
+    ) -> MayRun:
+        """Store that an attempt at a job runs, for `lock_ms`. Return False if the job was cancelled.
+
+        Only a call with a `delivery` can return "copy", which clients of 0.8 could not read.
+        """
 
     async def note(
         self,

@@ -73,9 +73,10 @@ class Attempt:
 
     async def begin(self, attempt: int) -> bool:
         """Store that the attempt with this number runs. Return False instead if the job was cancelled."""
-        return await call_with_retries(
+        may_run = await call_with_retries(
             lambda: self._store.begin(self._state_id, attempt, self._queue.lock_ms, self._keep_ms, self._delivery)
         )
+        return bool(may_run)
 
     async def run(self, call: Awaitable[T], running_attempts: set[Attempt], *, can_stop: CanStop) -> T:
         """Await `call`, the call of the job's function, and return its result.

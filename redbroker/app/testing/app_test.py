@@ -61,6 +61,8 @@ BACKLOG_FETCH_BYTES = 300
 """A fetch has only a few records. So a backlog of a test needs many fetches, as a real one does."""
 CHECKS_MIN = 25
 POLL_S = 0.002
+PARK_MS = 30 * 86_400_000
+"""The clock stops whenever a parked job is due. No test needs that: its app knows the limit, and wakes the job."""
 ALL_BYTES = 1 << 30
 ALL_JOBS = 1 << 20
 JOBS_KEY = re.compile(rb"\{(.+):\d+\}:(log|delayed|schedule_times)$")
@@ -80,6 +82,7 @@ class MemoryConnection(Connection):
         context = Engine.in_memory(self.settings, self.clock.now_ms)
         self._engine = await context.__aenter__()
         assert isinstance(self._engine.storage, MemoryStorage)
+        self._engine.shares.park_ms = PARK_MS
         self.server = self._engine.storage.server
         self._context = context
         self.server.on_entry_added = self._on_key_added

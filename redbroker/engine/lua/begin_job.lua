@@ -29,7 +29,10 @@ if cancel then
   announce_free(result)
   return 1
 end
-if value and string.sub(value, 1, 1) ~= '!' then return 0 end -- it has succeeded, but was not acknowledged
+if value and string.sub(value, 1, 1) ~= '!' then
+  if record ~= '' and not is_own_record(result, record) then return OTHER_JOB end
+  return 0 -- it has succeeded, but was not acknowledged
+end
 local starts_anew = attempt == '1' or (record ~= '' and own_record and own_record ~= record)
 if value and not starts_anew and record ~= '' then return 0 end -- it has failed, but was not acknowledged
 if starts_anew then redis.call('HDEL', result, 'failing') end

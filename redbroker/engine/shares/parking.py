@@ -9,18 +9,19 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from redbroker.engine.scripts import script
+from redbroker.engine.shares.shares import PARK_MS
 
 if TYPE_CHECKING:
     from redbroker.engine.shares.shares import SharePartition
     from redbroker.engine.storage import Storage
 
-PARK_MS = 600_000
-"""After this time, any member acquires a parked job. So it also runs if no process knows its limit any more."""
 NONE_PARKED = -1
 """In place of the first offset that is parked."""
 
 
-async def park_jobs(storage: Storage, share: SharePartition, member: str, function: str, offsets: Iterable[int]) -> int:
+async def park_jobs(
+    storage: Storage, share: SharePartition, member: str, function: str, offsets: Iterable[int], park_ms: int = PARK_MS
+) -> int:
     """Park those of these jobs that the member has locked, and return their number. They lose no attempt."""
     ranges = list[tuple[str, int, int]]()
     for offset in sorted(set(offsets)):
@@ -28,7 +29,7 @@ async def park_jobs(storage: Storage, share: SharePartition, member: str, functi
         if ranges and ranges[-1][2] == offset - 1:
             _, first_offset, _ = ranges.pop()
         ranges.append((function, first_offset, offset))
-    return sum(await _run_action(storage, share, "park", ranges, member))
+    return sum(await _run_action(storage, share, "park", ranges, member, park_ms))
 
 
 async def wake_parked(storage: Storage, share: SharePartition, counts: Mapping[str, int]) -> list[tuple[int, int]]:
@@ -46,12 +47,17 @@ async def count_parked(storage: Storage, share: SharePartition, function: str) -
 
 
 async def _run_action(
-    storage: Storage, share: SharePartition, action: str, items: Iterable[tuple[str, int, int]], member: str = ""
+    storage: Storage,
+    share: SharePartition,
+    action: str,
+    items: Iterable[tuple[str, int, int]],
+    member: str = "",
+    park_ms: int = PARK_MS,
 ) -> list[Any]:
     """Run parked_jobs.lua, and return its result for each item."""
     partition = share.partition
     keys = partition.keys.state, partition.keys.shares, share.keys.held, share.keys.due, share.keys.parked
-    args: list[bytes | str | int] = [partition.topic.hex, action, f"={member}", PARK_MS]
+    args: list[bytes | str | int] = [partition.topic.hex, action, f"={member}", park_ms]
     for item in items:
         args += item
     return list(await storage.run(script("parked_jobs"), (*keys, share.keys.free), args))

@@ -16,7 +16,7 @@ import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from itertools import chain
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import RateLimitedLog
@@ -50,7 +50,10 @@ RETRY_S = 0.2
 OTHER_QUEUE = -1
 """The reply of a script if the id is that of a job of another queue. Any producer can write it into a header."""
 OTHER_JOB = -2
-"""The reply of a script if a record has the id of a job of its own queue, but another value."""
+"""The reply of a script if a record has the id of a job of its own queue, but is not that job."""
+COPY_WARNING = "%s stores no status or result, because its id %s belongs to another record."
+MayRun = bool | Literal["copy"]
+"""Whether an attempt may run. With "copy" it may, but stores nothing: its id belongs to another record."""
 NO_DELIVERY = ("", "", "", 0)
 """The arguments of lib/job_delivery.lua with which it checks nothing."""
 LOCK_UNCHANGED = -1
@@ -153,16 +156,19 @@ class Results:
         keep_ms: int,
         if_cancelled: bytes,
         delivery: JobDelivery | None = None,
-    ) -> bool:
+    ) -> MayRun:
         """Record that an attempt of a job begins, and counts as running for `lock_ms`.
 
-        Return False if the job was cancelled. Then `if_cancelled` is stored as its result, for `keep_ms`.
+        Return False if the job was cancelled. Then `if_cancelled` is stored as its result, for `keep_ms`. Only a call
+        with a `delivery` can return "copy".
         """
         args = attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled
-        is_cancelled = await self._change_for(
+        reply = await self._change_for(
             delivery, job_id, queue, "begin_job", lambda id: (*args, self._hold_argument(id))
         )
-        return not is_cancelled
+        if reply == OTHER_JOB:
+            return "copy"
+        return not reply
 
     async def note(
         self,
@@ -185,7 +191,7 @@ class Results:
         """
         args = lock_ms, delay_ms, UNFINISHED_MS, int(is_failing)
         names_and_values = list(chain.from_iterable(fields.items()))
-        should_cancel = await self._change_for(
+        reply = await self._change_for(
             delivery,
             job_id,
             queue,
@@ -193,7 +199,7 @@ class Results:
             lambda id: (*args, self._hold_argument(id), *names_and_values),
             requires_lock=is_failing,
         )
-        return bool(should_cancel)
+        return reply > 0
 
     async def store(
         self,
@@ -360,7 +366,9 @@ class Results:
     ) -> int:
         """Run a script on the state of a job as `_change` does, unless `delivery` may not change that state.
 
-        Return the script's reply. If it has changed nothing, return 1 if the delivery's job is cancelled, and else 0.
+        Return the script's reply. If it has changed nothing, return 1 if the delivery's job is cancelled, `OTHER_JOB`
+        if its id belongs to another record, and else 0.
+
         With `requires_lock`, raise INVALID_RECORD_STATE if the delivery has lost its lock.
         """
         if delivery is None:
@@ -383,11 +391,10 @@ class Results:
                 return int(is_cancelled)
             if not await self._deliveries.is_of_job(delivery, job_id, queue, record=record, sent=sent):
                 self._warn_of_copy(delivery, job_id)
-                return int(is_cancelled)
+                return 1 if is_cancelled else OTHER_JOB
             reply = await run(verified=True)
         if reply == OTHER_JOB:
             self._warn_of_copy(delivery, job_id)
-            return 0
         return int(reply)
 
     async def _has_lock(self, delivery: JobDelivery, queue: str, *, is_required: bool) -> bool:
@@ -398,8 +405,7 @@ class Results:
         return has_lock
 
     def _warn_of_copy(self, delivery: JobDelivery, job_id: str) -> None:
-        message = "%s stores no status or result, because its id %s belongs to another record."
-        self._copies_log.add("copy", logging.WARNING, message, delivery.record_name, job_id)
+        self._copies_log.add("copy", logging.WARNING, COPY_WARNING, delivery.record_name, job_id)
 
     async def _change(
         self,

@@ -34,6 +34,8 @@ if TYPE_CHECKING:
     from redbroker.engine.storage import Storage
     from redbroker.settings.config import Settings
 
+PARK_MS = 600_000
+"""After this time, any member acquires a parked job. So it also runs if no process knows its limit any more."""
 DEAD_LETTER = b"!"
 """The beginning of the owner of a range that must be copied to the dead-letter topic."""
 EXHAUSTED = b"!1"
@@ -473,6 +475,8 @@ class Shares:
         self.copies = copies
         self.prefix = settings.key_prefix
         self.timeout_ms = settings.storage_timeout_ms
+        self.park_ms = PARK_MS
+        """For how long jobs are parked, unless they are woken."""
         self._log = log
         self.sources: WeakValueDictionary[tuple[str, bytes, int, bool], Any] = WeakValueDictionary()
         """What the readers in this process know, by group, topic id, partition, and whether they keep records."""

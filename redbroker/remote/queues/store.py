@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, TypeVar, cast
 
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
+from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.timeouts import timeout
 from redbroker.engine.shares.delayed import ID_CHARACTERS
-from redbroker.engine.shares.results import CHECK_S, CHECK_S_MAX, LAST_CALL_S
+from redbroker.engine.shares.results import CHECK_S, CHECK_S_MAX, COPY_WARNING, LAST_CALL_S, MayRun
 from redbroker.jobs.call_format import get_call_format
 from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.store import Calls, OnDead, Reader, Wait
@@ -24,6 +26,7 @@ from redbroker.settings.kafka_configs.types import ConfigSource
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.shares.deliveries import JobDelivery
     from redbroker.engine.shares.reader import ShareRules
     from redbroker.machines.share_group import ShareHeartbeat
     from redbroker.remote.log import RemoteLog
@@ -88,6 +91,7 @@ class RemoteStore:
         self._brokers = calls.brokers
         self._log = log
         self._timeout_s = timeout_s
+        self._copies_log = RateLimitedLog(logging.getLogger(__name__))
 
     create = forward_to_worker(Calls.create)
     add = forward_to_worker(Calls.add)
@@ -98,7 +102,6 @@ class RemoteStore:
     read = forward_to_worker(Calls.read)
     find = forward_to_worker(Calls.find)
     cancel = forward_to_worker(Calls.cancel)
-    begin = forward_to_worker(Calls.begin)
     note = forward_to_worker(Calls.note)
     end = forward_to_worker(Calls.end)
     acknowledge = forward_to_worker(Calls.acknowledge)
@@ -110,6 +113,16 @@ class RemoteStore:
     report = forward_to_worker(Calls.report)
     begin_unique = forward_to_worker(Calls.begin_unique)
     _cancel_unique = forward_to_worker(Calls.cancel_unique)
+    _begin = forward_to_worker(Calls.begin)
+
+    async def begin(
+        self, id: str, attempt: int, lock_ms: int, keep_ms: int, delivery: JobDelivery | None = None
+    ) -> MayRun:
+        """Store that an attempt begins, and warn of a copy: the owner of an app may not see the worker's log."""
+        may_run = await self._begin(id, attempt, lock_ms, keep_ms, delivery)
+        if may_run == "copy" and delivery is not None:
+            self._copies_log.add("copy", logging.WARNING, COPY_WARNING, delivery.record_name, id)
+        return may_run
 
     async def cancel_unique(self, topic: Topic, unique: str) -> bool:
         """Cancel the waiting job, or delete the schedule, with a unique key. Return whether there was one.

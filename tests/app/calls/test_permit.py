@@ -3,7 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import time
+from collections.abc import Iterator
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -48,6 +52,36 @@ async def test_late_jobs_do_not_start_together(
             assert (await job.status()).attempt == 1
         await until(lambda: len(starts_s) == 8)
     assert min(later_s - earlier_s for earlier_s, later_s in pairwise(starts_s)) >= 0.9
+
+
+@pytest.mark.long
+@pytest.mark.real_time("child processes have the real clock")
+async def test_children_that_start_slowly_do_not_begin_their_jobs_together(valkey: Server, tmp_path: Path) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("work", concurrency=3)
+    parent_id = os.getpid()
+    database = tmp_path / "database"
+
+    @app.around_process
+    def wait_for_database() -> Iterator[None]:
+        if os.getpid() != parent_id:
+            (tmp_path / f"child-{os.getpid()}").touch()
+            while not database.exists():
+                time.sleep(0.02)
+        yield
+
+    @queue.function(rate="1/s", own_process=True, result=True)
+    def read_clock() -> float:
+        return time.time()
+
+    async with app:
+        jobs = [await read_clock.send() for _ in range(3)]
+        try:
+            await until(lambda: len(list(tmp_path.glob("child-*"))) == 3)
+        finally:
+            database.touch()
+        starts_s = sorted([await job.result(timeout_s=60) for job in jobs])
+    assert min(later_s - earlier_s for earlier_s, later_s in pairwise(starts_s)) >= 0.8
 
 
 @pytest.mark.parametrize("option", ["unique", "delay"])

@@ -267,6 +267,26 @@ async def test_a_test_follows_a_rate_on_its_clock(scope: str) -> None:
         assert journal.numbers == list(range(7))
 
 
+async def test_a_test_skips_days_without_parking_jobs_again_and_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    park = RedisStore.park
+    park_count = 0
+
+    async def park_and_count(*args: Any) -> int:
+        nonlocal park_count
+        park_count += 1
+        return await park(*args)
+
+    monkeypatch.setattr(RedisStore, "park", park_and_count)
+    journal = Journal()
+    service = build_service("redis://unused", journal, "function", rate="2/d")
+    async with service.app.test() as test:
+        for number in range(10):
+            await service.limited.send(number)
+        await test.advance("3d")
+        assert journal.numbers == list(range(8))
+    assert 0 < park_count < 30
+
+
 @SCOPES
 async def test_a_test_settles_when_all_jobs_have_had_their_turn(scope: str) -> None:
     journal = Journal()

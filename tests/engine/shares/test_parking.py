@@ -8,8 +8,8 @@ import pytest
 
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
-from redbroker.engine.shares.parking import NONE_PARKED, PARK_MS, count_parked, park_jobs, wake_parked
-from redbroker.engine.shares.shares import Acknowledgement, ShareLimits, SharePartition
+from redbroker.engine.shares.parking import NONE_PARKED, count_parked, park_jobs, wake_parked
+from redbroker.engine.shares.shares import PARK_MS, Acknowledgement, ShareLimits, SharePartition
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server

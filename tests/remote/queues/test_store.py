@@ -177,6 +177,25 @@ async def test_a_job_with_a_huge_id_runs_like_others(valkey: Server, monkeypatch
 
 
 @pytest.mark.virtual_time
+@pytest.mark.parametrize("through_worker", [False, True])
+@pytest.mark.parametrize("number", [7, 8], ids=["same value", "other value"])
+async def test_an_app_warns_of_a_record_with_the_id_of_a_succeeded_job(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, through_worker: bool, number: int
+) -> None:
+    if through_worker:
+        redirect(monkeypatch, valkey, None)
+    service = Service(valkey.url)
+    async with service.app:
+        job = await service.queue.send(7, result=True)
+        await job.result()
+        await service.queue.sender.store("numbers", b"%d" % number, None, [("job-id", job.id), ("job-result", "")])
+        await until(lambda: len(service.ended) == 2)
+    logger = "redbroker.remote.queues.store" if through_worker else "redbroker.engine.shares.results"
+    warnings = [record.getMessage() for record in caplog.records if record.name == logger]
+    assert warnings == [f"numbers:0:1 stores no status or result, because its id {job.id} belongs to another record."]
+
+
+@pytest.mark.virtual_time
 async def test_a_locked_job_of_a_deleted_topic_ends(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     redirect(monkeypatch, valkey, None)
     service = Service(valkey.url)
