@@ -336,3 +336,26 @@ async def test_a_table_that_is_loaded_before_old_records_closes_no_window(app: R
         assert {name: events["late"] for name, events in operations.items() if events.get("late")} == {
             "table_lookup-1": 1
         }
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("is_backlog", [False, True])
+@pytest.mark.parametrize("created_ms", [5_000, 300_000])
+@pytest.mark.parametrize("was_deleted", [False, True])
+@pytest.mark.parametrize("stream_name", ["final", "unmatched", "timers"])
+async def test_a_result_that_a_quiet_partition_holds_back_gets_no_later_row(
+    app: RedBroker, stream_name: str, was_deleted: bool, created_ms: int, is_backlog: bool
+) -> None:
+    delayed = STREAMS[stream_name].build(app, read_input(app)).repartition()
+    delayed.join(app.table("rows", partitions=2), lambda value, row: [value, row], how="left").to("out")
+    events: list[Event] = []
+    if was_deleted:
+        events += [("rows", "a", 6, START_MS), ("rows", "a", None, START_MS + 500)]
+    events += [
+        ("in", "a", 1, START_MS + 1_000),
+        ("rows", "a", 7, START_MS + created_ms),
+        ("rows", "a", 8, START_MS + 500_000),
+        ("in", "a", 1, START_MS + 600_000),
+    ]
+    results = await run(app, events, is_backlog=is_backlog)
+    assert results == [[1, None], [1, 8]]

@@ -100,19 +100,11 @@ class ReplacingView(StoredView):
         ]
 
     async def _load_rows(self, records: Records) -> list[bytes | None]:
-        """Return the stored row for each record, as it was at the record's time.
-
-        An overdue record that had no row gets the current one, as a record without a delay does. Otherwise old records
-        would find nothing in a table that was loaded before them, and nothing would be counted.
-        """
+        """Return the stored row for each record, as it was at the record's time."""
         fields = list(map(self._encode, records.keys))
         await self._store.load([field for field in fields if field is not None])
         await self._replaced.load(fields, records.times_ms)
-        rows = []
-        for field, time_ms, now_ms in zip(fields, records.times_ms, records.now_ms, strict=True):
-            current = None if field is None else self._store.get(field)
-            row = None if field is None else self._replaced.get_row_at(field, time_ms, current)
-            if row is None and self.horizon is not None and self.horizon.is_overdue(time_ms, now_ms):
-                row = current
-            rows.append(row)
-        return rows
+        return [
+            None if field is None else self._replaced.get_row_at(field, time_ms, now_ms, self._store.get(field))
+            for field, time_ms, now_ms in zip(fields, records.times_ms, records.now_ms, strict=True)
+        ]

@@ -32,7 +32,11 @@ class Horizon:
 
     def is_overdue(self, time_ms: int, now_ms: int) -> bool:
         """Return whether a record is further behind its stream time than any delay explains."""
-        return now_ms - time_ms > max(self._delays_ms.values()) + MARGIN_MS
+        return time_ms < self.compute_expected_ms(now_ms)
+
+    def compute_expected_ms(self, reached_ms: int) -> int:
+        """Return the earliest time that a delay explains, for records of a stream that has reached this time."""
+        return reached_ms - max(self._delays_ms.values()) - MARGIN_MS
 
     def compute_ms(self, now_ms: int, table_ms: int, held_ms: float = math.inf) -> int:
         """Return the horizon at the stream time `now_ms`, if the latest change of the table has the time `table_ms`.

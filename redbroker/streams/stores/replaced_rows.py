@@ -45,6 +45,7 @@ class ReplacedRows(History):
     def __init__(self, store: Store, timers: Timers, time: StreamTime, horizon: Horizon) -> None:
         super().__init__(store, kept_ms=0, time=time, horizon=horizon)
         self._timers = timers
+        self._lookups = horizon
 
     async def add_changes(self, changes: Sequence[Replacement]) -> None:
         """Keep the rows that these changes have replaced, and delete some that are outdated."""
@@ -56,7 +57,10 @@ class ReplacedRows(History):
         for field, old, new, time_ms, now_ms in changes:
             latest_ms = self.get_latest_time(field)
             if latest_ms is None:
-                latest_ms = BEFORE_ALL_MS if old is None else TIME.unpack_from(old)[0]
+                if old is None:
+                    latest_ms = self._compute_absent_since_ms(min(time_ms, now_ms))
+                else:
+                    latest_ms = TIME.unpack_from(old)[0]
                 self.insert(field, latest_ms, old, now_ms)
             # The last change of a row counts, even if it has an earlier time than the one before.
             changed_ms[field] = max(time_ms, latest_ms)
@@ -64,6 +68,16 @@ class ReplacedRows(History):
         for field, time_ms in changed_ms.items():
             self._timers.put(field, time_ms)
         await self.save()
+
+    def _compute_absent_since_ms(self, created_ms: int) -> int:
+        """Return from which time on records get no row for a key whose row is created now, with the time `created_ms`.
+
+        That covers all results that are held back now, however late they come. Older records that are overdue get the
+        current row, as those without a delay do. Otherwise they would find nothing in a table that was loaded before
+        them, and nothing would be counted.
+        """
+        reached_ms = int(min(created_ms, self._held_ms, self._time.held_ms))
+        return max(BEFORE_ALL_MS, self._lookups.compute_expected_ms(reached_ms))
 
     async def forget_outdated(self, record_count: int) -> None:
         """Delete the versions of some rows that have not changed since the horizon, in a batch of so many records."""
@@ -75,8 +89,11 @@ class ReplacedRows(History):
             await self.forget(field)
         await self.save()
 
-    def get_row_at(self, field: bytes, time_ms: int, current: bytes | None) -> bytes | None:
-        """Return the stored row of a loaded field at a time. If that is not kept, return the `current` one."""
+    def get_row_at(self, field: bytes, time_ms: int, now_ms: int, current: bytes | None) -> bytes | None:
+        """Return the stored row of a loaded field at a time. If that is not kept, return the `current` one.
+
+        `now_ms` is the stream time at the record that asks.
+        """
         if current is not None and TIME.unpack_from(current)[0] <= time_ms:
             return current
         latest_ms = self.get_latest_time(field)
@@ -84,4 +101,8 @@ class ReplacedRows(History):
             return current
         versions = self._get_versions(self._find_part(ROW_PREFIX + field, time_ms))
         index = bisect_right(versions.times_ms, time_ms) - 1
-        return current if index < 0 else versions.get_value(index)
+        if index >= 0:
+            return versions.get_value(index)
+        # The changes of a batch can be applied before its earlier records are joined. These are not overdue.
+        is_created_later = versions.get_value(0) is None and not self._lookups.is_overdue(time_ms, now_ms)
+        return None if is_created_later else current
