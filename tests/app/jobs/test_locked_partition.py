@@ -137,7 +137,7 @@ async def test_a_lost_lock_among_neighbours_is_logged_as_their_range(caplog: pyt
             await mails.send(number)
         await until(lambda: len(began) == 3)
         [partition] = instance_of(app).jobs[0]._locks.partitions
-        await partition.share.acknowledge(partition._member_id, LIMITS, [Acknowledgement("accept", 1, 1)], -1)
+        await partition.share.acknowledge(partition.member_id, LIMITS, [Acknowledgement("accept", 1, 1)], -1)
         may_finish.set()
         await until(lambda: "may run twice" in caplog.text)
         assert "the lock of up to 3 jobs of mails:0:0 to mails:0:2" in caplog.text

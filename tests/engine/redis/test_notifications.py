@@ -24,6 +24,8 @@ from tests.support.storages import opened
 from tests.support.waiting import at_best_within, until
 
 ONE = b"rb:{one:0}:tail"
+FAILED_RESULT = (b"", b"", b"", b"", 0, b"!", 1_000)
+"""The arguments of store_result.lua for a failure, without a queue and a delivery."""
 TWO = b"rb:{two:0}:tail"
 
 
@@ -160,10 +162,10 @@ async def test_notifications_of_another_database_are_ignored(valkey: Server, own
         await settled(notifications, ONE)
         wait = waiting(notifications, {ONE: 5}, 1)
         for _ in range(2):
-            await others.run(script("store_result"), (ONE,), (b"", b"!", 1_000))
+            await others.run(script("store_result"), (ONE,), FAILED_RESULT)
         await asyncio.sleep(0.05)
         assert not wait.done() and notifications.get_counter(ONE) == 0
-        await storage.run(script("store_result"), (ONE,), (b"", b"!", 1_000))
+        await storage.run(script("store_result"), (ONE,), FAILED_RESULT)
         assert await wait is True
 
 
@@ -175,7 +177,7 @@ async def test_two_versions_in_one_database_receive_the_notifications_of_each_ot
         assert await notifications.wait({ONE: 6}, 1, 5) is True
         received: list[bytes] = []
         await notifications.listen(ONE, received.append)
-        await storage.run(script("store_result"), (ONE,), (b"", b"!", 1_000))
+        await storage.run(script("store_result"), (ONE,), FAILED_RESULT)
         await until(lambda: received)
         text, _, counter = received[0].partition(b" ")
         assert (text, counter[:3]) == (b"0", b"000")

@@ -132,7 +132,9 @@ def _classify_in_log(change: Change, topic: str, part: str) -> Effect | None:
         return Effect(
             "marks dead letters as resent", topic, [on_topics("read", topic) | on_topics("write", get_queue(topic))]
         )
-    if part == "state" and change.entry in ("id", "created"):
+    if part == "state" and change.entry == "delays" and change.new is not None:
+        return Effect("numbers a delayed job", topic, [write])
+    if part == "state" and change.entry in ("id", "created", "delays"):
         return Effect("deletes a log", topic, [on_topics("delete", topic)])
     if part in ("epochs", "times", "producers") or (part == "state" and change.entry in APPEND_FIELDS):
         return Effect("describes the records", topic, [write, to_work(topic), *deleting])
