@@ -23,12 +23,11 @@ def check_unique(unique: object) -> None:
 
 
 def check_schedule_name(name: str) -> None:
-    """Raise ValueError unless the name of a schedule is a string that is not empty, and that UTF-8 can encode."""
-    check_unique(name)
+    """Raise KafkaError if Redis cannot store the name of a schedule, because UTF-8 cannot encode it."""
     try:
         name.encode()
     except UnicodeError as error:
-        raise ValueError(f"unique = {name!r:.100} is wrong: {error}.") from None
+        raise KafkaError(ErrorCode.INVALID_REQUEST, f"unique = {name!r:.100} is wrong: {error}.") from None
 
 
 def find_unique_key_error(unique: str) -> KafkaError | None:

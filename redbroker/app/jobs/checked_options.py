@@ -20,6 +20,10 @@ if TYPE_CHECKING:
     from redbroker.jobs.records import Priority
 
 
+class NotDatetimeError(ValueError, AttributeError):
+    """Raised if `at` is no datetime. It is also an AttributeError, because earlier versions raised that."""
+
+
 class StartTime(NamedTuple):
     """When a job can start: at the time `due_ms`, or `delay_ms` from now. Redis compares both with its own clock.
 
@@ -79,7 +83,7 @@ def check_job_options(
     user_headers = check_user_headers(headers) if headers else ()
     start = _parse_start_time(delay, at)
     keep_ms = parse_result_keep_ms(result) if result else 0
-    return CheckedOptions(topic, _encode_key(key), user_headers, start, unique or "", keep_ms)
+    return CheckedOptions(topic, key, user_headers, start, unique or "", keep_ms)
 
 
 def check_waiting_job(record: EncodedRecord | ProducerRecord, unique: str) -> None:
@@ -105,21 +109,15 @@ def warn_of_timetable(every: Duration | None, tz: str) -> None:
         warn_once(warning)
 
 
-def _encode_key(key: Any) -> Any:
-    """Return a string as UTF-8. Return any other key unchanged, also a string that the record's encoder must reject."""
-    try:
-        return key.encode() if isinstance(key, str) else key
-    except UnicodeError:
-        return key
-
-
 def _parse_start_time(delay: Duration | None, at: datetime | None) -> StartTime:
     """Return when a job can start, by the arguments of `send`. Raises ValueError if they are wrong."""
     if at is None:
         return IMMEDIATELY if delay is None else StartTime(delay_ms=to_ms("delay", delay))
     if delay is not None:
         raise ValueError("delay and at cannot be combined. Fix: remove one of them.")
-    if getattr(at, "tzinfo", None) is None:
+    if not hasattr(at, "tzinfo"):
+        raise NotDatetimeError(f"at = {at!r} is no datetime. Fix: at=datetime(…, tzinfo=ZoneInfo('Europe/Berlin')).")
+    if at.tzinfo is None:
         raise ValueError(f"at = {at!r} has no time zone. Fix: at=datetime(…, tzinfo=ZoneInfo('Europe/Berlin')).")
     return StartTime(due_ms=max(1, round(at.timestamp() * 1000)))  # 0 would mean that it has no time
 
@@ -148,10 +146,13 @@ def check_user_headers(headers: Any) -> Any:
     return pairs
 
 
-def join_headers(user_headers: Any, job_headers: Iterable[tuple[str, str]]) -> Any:
-    """Return all headers of a job. The user's with a reserved name come last, because the first of a name counts."""
-    if not isinstance(user_headers, tuple):
-        return user_headers  # `check_user_headers` has passed on a wrong type, which the encoder rejects
+def join_headers(user_headers: Any, job_headers: Iterable[tuple[str, str]]) -> list[Any]:
+    """Return all headers of a job. The user's with a reserved name come last, because the first of a name counts.
+
+    Raises TypeError if `user_headers` cannot be iterated.
+    """
+    if not isinstance(user_headers, Iterable):
+        raise TypeError(f"headers = {user_headers!r} is wrong: expected a dict, or pairs of a name and a value.")
     ordinary_headers = [pair for pair in user_headers if not _is_reserved(pair)]
     reserved_headers = [pair for pair in user_headers if _is_reserved(pair)]
     return [*ordinary_headers, *job_headers, *reserved_headers]

@@ -49,7 +49,7 @@ from redbroker.engine.metadata.configs import KEEP
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.changes import STORE_TIMEOUT_S
-from redbroker.jobs.option_rules import check_schedule_name
+from redbroker.jobs.option_rules import check_schedule_name, check_unique
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import (
     ID_HEADER,
@@ -277,6 +277,7 @@ class Queue(Generic[V]):
         raise `TryAgain`. If one job with a `unique` key has `result=`, give it to all with that key. The headers
         `job-id`, `job-result` and `job-unique` are reserved: with one of them, a warning is logged.
         """
+        key = key.encode() if isinstance(key, str) else key
         options = check_job_options(
             self.options, key=key, headers=headers, delay=delay, at=at, unique=unique, priority=priority, result=result
         )
@@ -405,7 +406,7 @@ class Queue(Generic[V]):
         if self.sender.is_running:
             raise RuntimeError('The app is running. Fix: `await queue.send(…, every="…", unique="…")`.')
         warn_of_timetable(every, tz)  # raises if one of them is wrong
-        check_schedule_name(unique)
+        check_unique(unique)
         options = check_job_options(self.options, key=key, headers=headers, priority=priority)
         if any(schedule["unique"] == unique and schedule["priority"] != priority for schedule in self.schedules):
             raise ValueError(f"Queue {self.name!r} has a schedule {unique!r} already. Fix: give one another name.")

@@ -15,6 +15,7 @@ import sqlalchemy as sa
 
 from redbroker import DeliveryError, RedBroker, SerializationError
 from redbroker.app.jobs.stores import get_queue_store
+from redbroker.base.errors import KafkaError
 from redbroker.client.config import warn_once
 from redbroker.engine.shares.schedules import Schedule
 from redbroker.wire.records import Record, build_batch
@@ -46,10 +47,10 @@ def accepted(*values: Any, outcome: str = RUNS) -> list[Choice]:
 
 # In `unique`, "{}" stands for the three digits of the case.
 RECORD_OPTIONS = {
-    "key": [*accepted(None, "", "ü\n", b"\xff", "k" * 5_000), *refused(SerializationError, 7, "\ud800")],
+    "key": [*accepted(None, "", "ü\n", b"\xff", "k" * 5_000), *refused(SerializationError, 7)],
     "headers": [
         *accepted(None, {"ü\n": None}, [("", b"\xff")], [("a", "b")] * 900, {"job-id": "mine"}),
-        *refused(SerializationError, {"a": 1}, {1: "a"}, ["abc"], "abc", 5),
+        *refused(SerializationError, {"a": 1}, {1: "a"}, ["abc"], "abc"),
         *refused(ValueError, {"job-id": "0123456789abcdef", "job-result": ""}),
     ],
     "priority": [*accepted("high", "low"), *refused(ValueError, "urgent", None)],
@@ -79,7 +80,11 @@ SCHEDULE_OPTIONS = RECORD_OPTIONS | {
         *accepted(*CRON_LINES, "1s", "1s\n", 1, timedelta(seconds=1)),
         *refused(ValueError, "1ms", "", "\n", "* * *", "0 0 31 2 *", f"{EVERY_SECOND}\0"),
     ],
-    "unique": [*accepted("{}\n", "{}" + "ü" * 997), *refused(ValueError, None, "", 7, "{}\ud800")],
+    "unique": [
+        *accepted("{}\n", "{}" + "ü" * 997),
+        *refused(ValueError, None, "", 7),
+        *refused(KafkaError, "{}\ud800"),
+    ],
     "tz": accepted("UTC\n", "Moon base", "", None, "x" * 2_000),  # an interval ignores it
 }
 
@@ -220,6 +225,40 @@ async def test_what_only_workers_refuse_runs_directly_with_a_warning(
     async with running(valkey.url) as service:
         await service.check([(options, RUNS)])
     assert "cannot be stored with a kafka:// URL" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("options", "send_error", "outbox_error"),
+    [
+        ({"at": "tomorrow"}, AttributeError, AttributeError),
+        ({"headers": 5}, SerializationError, TypeError),
+        ({"headers": 5, "delay": 1}, TypeError, TypeError),
+        ({"key": "\ud800"}, UnicodeEncodeError, SerializationError),
+    ],
+    ids=["at", "headers", "delayed headers", "key"],
+)
+async def test_a_wrong_type_raises_the_class_that_it_raised_in_0_8(
+    valkey: Server, tmp_path: Path, options: dict[str, Any], send_error: type[Exception], outbox_error: type[Exception]
+) -> None:
+    database = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    METADATA.create_all(database)
+    try:
+        async with running(valkey.url, database) as service:
+            with pytest.raises(send_error):
+                await service.queue.send(1, **options)
+            with pytest.raises(outbox_error):
+                await service.send(1, options)
+    finally:
+        database.dispose()
+
+
+@pytest.mark.virtual_time
+async def test_a_declared_schedule_whose_name_cannot_be_stored_fails_the_start(url: str) -> None:
+    service = Service(url, database=None)
+    service.queue.every("1h", 1, unique="\ud800")
+    with pytest.raises(KafkaError, match="unique = "):
+        async with service.app:
+            pass
 
 
 @pytest.mark.virtual_time
