@@ -304,8 +304,11 @@ async def _load_work_older_than(
 
 
 def _format_count(count: int, noun: str, topic: Topic, *, delayed: int = 0) -> str:
-    """Return for example `5 unfinished jobs of mails, 2 of them delayed` for `count` 3 and `delayed` 2."""
+    """Return for example `5 unfinished jobs of mails` for `count` 3 and `delayed` 2, with a remark on the 2.
+
+    `delayed` also counts due and unique jobs that no process has appended to the topic yet.
+    """
     description = f"{format_count(count + delayed, noun)} of {topic.name}"
     if delayed:
-        description += f", {delayed:,} of them delayed"
+        description += f", {delayed:,} of them delayed or not yet in the topic"
     return description

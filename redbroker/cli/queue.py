@@ -260,30 +260,23 @@ def redrive(
     yes: YesOption = False,
     dry_run: DryRunOption = False,
     source: Annotated[
-        str, typer.Option("--from", metavar="TOPIC", help="Default: the queue's dead-letter topic.", show_default=False)
+        str, typer.Option("--from", metavar="TOPIC", help="The dead-letter topic to read.", show_default=False)
     ] = "",
 ) -> None:
     """Send the jobs that failed for the last time to their queue again, with all attempts.
 
     This is `redbroker dlq resend QUEUE.dlq --all`, but dead letters for other topics are left, and the exit code is 1.
-    If the queue has another dead-letter topic, that is read, and --yes needs --from. For single jobs, see
-    `redbroker dlq`.
+    If QUEUE.dlq does not exist and the queue has another dead-letter topic, that is read, and --yes needs --from. For
+    single jobs, see `redbroker dlq`.
     """
-    from redbroker.admin.queues import find_dead_letter_topic
-    from redbroker.engine.metadata.configs import default_dlq_name
     from redbroker.operations.dead_letters.resending import Selection
     from redbroker.operations.dead_letters.targets import explain_outside_queue, list_redrive_targets
 
     settings = load_cluster_settings(storage)
     queue_topics = run_with_cluster(settings, lambda cluster: list_redrive_targets(cluster, name))
     if not source:
-        source = run_with_cluster(settings, lambda cluster: find_dead_letter_topic(cluster, name))
-        # Any user who may alter the group can name a topic with forged jobs. So the operator must see the name.
-        if source != default_dlq_name(name) and yes and not dry_run:
-            raise UsageError(
-                f"the config queue.dlq of {name} names the dead-letter topic {source!r:.260}; fix: if that is right,"
-                " name it with --from"
-            )
+        shows_preview = dry_run or not yes
+        source = run_with_cluster(settings, partial(_choose_redrive_source, queue=name, shows_preview=shows_preview))
     dlq.confirm_and_resend(
         settings,
         source,
@@ -293,6 +286,34 @@ def redrive(
         dry_run=dry_run,
         refusal=partial(explain_outside_queue, name, queue_topics),
     )
+
+
+async def _choose_redrive_source(cluster: Cluster, queue: str, *, shows_preview: bool) -> str:
+    """Return the topic that `redrive` reads without --from: `QUEUE.dlq` if it exists, else the one in the config.
+
+    Any user who may alter the group can name a topic with forged jobs in its config. So this raises UsageError instead
+    of returning that topic, unless a preview shows its name to the operator.
+    """
+    from redbroker.admin.queues import find_dead_letter_topic
+    from redbroker.engine.metadata.configs import default_dlq_name
+
+    default_topic = default_dlq_name(queue)
+    has_default_topic = default_topic in cluster.get_topics()
+    try:
+        configured_topic = await find_dead_letter_topic(cluster, queue)
+    except KafkaError:
+        if not has_default_topic:
+            raise
+        return default_topic  # the config is only needed for a note, and Apache Kafka has no report with it
+    if configured_topic == default_topic:
+        return default_topic
+    finding = f"the config queue.dlq of {queue} names the dead-letter topic {configured_topic!r:.260}"
+    if has_default_topic:
+        print_note(f"this reads {default_topic}, but {finding}; to read that, name it with --from")
+        return default_topic
+    if not shows_preview:
+        raise UsageError(f"{finding}; fix: if that is right, name it with --from")
+    return configured_topic
 
 
 app.command()(queue_removal.empty)
@@ -409,7 +430,8 @@ def render_queue(queue: QueueSnapshot) -> RenderableType:
             "started": row["started"] if row["rate"] else None,
             "max running": row["max_running"],
             "running": row["running"],
-            "waiting": row["waiting"],
+            # While the limit of the queue has room, its jobs wait for something else.
+            "waiting": row["waiting"] if row["function"] or row["waits_for"] else 0,
         }
         for row in queue.get("limits", [])
     ]

@@ -71,4 +71,5 @@ class Permission(enum.Enum):
         operation_name, type_name = (part.name.lower().replace("_", "-") for part in self.value)
         resource_option = "--cluster" if type_name == "cluster" else f"--{type_name} {shlex.quote(name)}"
         user = shlex.quote(principal.removeprefix("User:"))
-        return f"{message} An administrator can add it: redbroker acl add {user} -o {operation_name} {resource_option}"
+        command = f"redbroker acl add {user} -o {operation_name} {resource_option}"
+        return f"{message} Unless an ACL denies it, an administrator can add it: {command}"

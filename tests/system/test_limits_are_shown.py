@@ -159,7 +159,7 @@ def test_the_console_names_them(storage: Server) -> None:
     with running_shop(storage.unix_url), running_console(storage.unix_url) as site:
         assert "shop at its limit 4 1 0 0" in site.text("/queues")
         page = site.text("/queues/shop")
-        assert "the queue – – 5 1 4 charge reached 2/h 2 – 0 3 export reached – – 1 1 1" in page
+        assert "the queue – – 5 1 0 charge reached 2/h 2 – 0 3 export reached – – 1 1 1" in page
         assert f"Jobs wait for a limit: {RATE_NOTE}; {RUNNING_NOTE}." in page
         assert RATE_NOTE in site.text("/queues/shop?state=waiting")
 

@@ -170,7 +170,10 @@ def test_the_output_is_the_same_as_over_redis(shop: Teams, line: str, form: str)
 
 
 REFUSED = {
-    "topic create b.mine": "Create Topic. An administrator can add it: redbroker acl add alice -o create --topic b.",
+    "topic create b.mine": (
+        "Create Topic. Unless an ACL denies it, an administrator can add it:"
+        " redbroker acl add alice -o create --topic b."
+    ),
     "topic describe b.orders": "Describe Topic",
     "topic describe b.missing": "Describe Topic",
     "topic config b.orders --set retention.ms=1": "Describe Topic",

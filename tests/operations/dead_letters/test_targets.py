@@ -147,6 +147,22 @@ def test_the_queue_of_the_target_decides_whether_a_unique_key_is_free(storage: S
     assert command("queue", "redrive", "mails", "--yes").out == "resent 1 record: 1 to mails\n"
 
 
+def test_a_redrive_prefers_the_usual_topic_as_long_as_it_exists(storage: Server) -> None:
+    async def choose_other_topic() -> None:
+        app = RedBroker(storage.unix_url)
+        app.queue("mails", dlq="failed")
+        async with app:
+            pass
+
+    asyncio.run(choose_other_topic())
+    bury(storage, name_origin("mails"))
+    assert as_json("queue", "redrive", "mails", "--dry-run")["topic"] == "mails.dlq"
+    result = command("queue", "redrive", "mails", "--yes")
+    assert (result.code, result.out) == (0, "resent 1 record: 1 to mails\n")
+    assert "'failed'" in result.err
+    assert "--from" in result.err
+
+
 def test_a_redrive_reads_another_dead_letter_topic_only_if_the_user_has_seen_it(storage: Server) -> None:
     async def bury_in_shared_topic() -> None:
         app = RedBroker(storage.unix_url)
