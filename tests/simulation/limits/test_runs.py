@@ -30,8 +30,8 @@ FAULTS = {
     "a start is forgotten too early": Planted(
         "above-rate",
         "engine/lua/take_permits.lua",
-        "entry.time_ms + span_ms > now",
-        "entry.time_ms + span_ms / 2 > now",
+        "entry.time_ms + limit.span_ms > now",
+        "entry.time_ms + limit.span_ms / 2 > now",
     ),
     "each process has a max_running of its own": Planted(
         "too-many-running", "engine/lua/take_permits.lua", " - (running[limit.name] or 0)", ""
