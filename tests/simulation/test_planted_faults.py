@@ -59,7 +59,7 @@ FAULTS = {
         "queues", "engine/lua/delay.lua", "if is_done(delayed, id) or ", "if "
     ),
     "a job whose lock has ended runs again although it was cancelled": Planted(
-        "functions", "engine/lua/begin_job.lua", "if cancel then", "if false then"
+        "functions", "engine/lua/begin_job.lua", "if job.cancel then", "if false then"
     ),
     "Redis can evict the state of a job": Planted("functions", "engine/lua/lib/expire.lua", "held ~= 1", "true"),
     "a job keeps its unique text until it is acknowledged": Planted(

@@ -13,37 +13,37 @@
 -- RETURNS  cancelled
 -- USES     clock share_ranges allow_when_full expire job_delivery
 
-if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then return -1 end -- of another queue
-if is_other_job(result, digest) then return OTHER_JOB end
-local value, cancel, sent, last_attempt, own_record =
-  unpack(redis.call('HMGET', result, 'value', 'cancel', 'sent', 'attempt', 'record'))
+local job = load_job(result)
+if queue ~= '' and (job.queue or queue) ~= queue then return -1 end -- of another queue
+if is_other_job(job, digest) then return OTHER_JOB end
+local value = job.value
 if record ~= '' and verified == 0 then
-  local is_next_attempt = tonumber(attempt) > tonumber(last_attempt or 0)
-  local is_expected = is_next_attempt and not value and is_own_record(result, record)
-  if not is_expected then return ask_partition(result) end
+  local is_next_attempt = tonumber(attempt) > job.attempt
+  local is_expected = is_next_attempt and not value and is_own_record(job, record)
+  if not is_expected then return ask_partition(job) end
 end
 allow_when_full(result) -- finished jobs leave Redis
-if cancel then
+if job.cancel then
   if not value then redis.call('HSET', result, 'value', if_cancelled) end
   expire(result, keep_ms, held)
   announce_free(result)
   return 1
 end
 if value and string.sub(value, 1, 1) ~= '!' then
-  if record ~= '' and not is_own_record(result, record) then return OTHER_JOB end
+  if record ~= '' and not is_own_record(job, record) then return OTHER_JOB end
   return 0 -- it has succeeded, but was not acknowledged
 end
-local starts_anew = attempt == '1' or (record ~= '' and own_record and own_record ~= record)
+local starts_anew = attempt == '1' or (record ~= '' and job.record and job.record ~= record)
 if value and not starts_anew and record ~= '' then return 0 end -- it has failed, but was not acknowledged
-if starts_anew then redis.call('HDEL', result, 'failing') end
+if starts_anew and job.failing then redis.call('HDEL', result, 'failing') end
 if value and starts_anew then
   redis.call('HDEL', result, 'error')
-  if sent then
-    redis.call('HSET', result, 'sent', (string.gsub(sent, '"topic":"[^"]*"', '"topic":""', 1)))
+  if job.sent then
+    redis.call('HSET', result, 'sent', (string.gsub(job.sent, '"topic":"[^"]*"', '"topic":""', 1)))
   end
 end
 redis.call('HDEL', result, 'value', 'progress')
-if record ~= '' then bind_delivery(result, record, digest, holder) end
+if record ~= '' then bind_delivery(result, job, record, digest, holder) end
 redis.call('HSET', result, 'queue', queue, 'attempt', attempt, 'until', string.format('%.0f', clock() + lock_ms))
 expire(result, ttl_ms, held)
 return 0

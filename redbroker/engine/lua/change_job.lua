@@ -17,16 +17,17 @@
 -- RETURNS  cancelled
 -- USES     clock allow_when_full expire job_delivery
 
-if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then return -1 end -- of another queue
-if is_other_job(result, digest) then return OTHER_JOB end
-local has_value = redis.call('HEXISTS', result, 'value') == 1
-local cancel, running_until_ms = unpack(redis.call('HMGET', result, 'cancel', 'until'))
+local job = load_job(result)
+if queue ~= '' and (job.queue or queue) ~= queue then return -1 end -- of another queue
+if is_other_job(job, digest) then return OTHER_JOB end
+local has_value = job.value ~= false
+local cancel = job.cancel
 allow_when_full(result) -- finished jobs leave Redis
 if record ~= '' then
-  local has_ended = has_value or (cancel and tonumber(running_until_ms or 0) <= clock())
+  local has_ended = has_value or (cancel and job.until_ms <= clock())
   if has_ended then return cancel and 1 or 0 end
-  if verified == 0 and not is_running_delivery(result, record, holder) then return ask_partition(result) end
-  if verified == 1 then bind_delivery(result, record, digest, holder) end
+  if verified == 0 and not is_running_delivery(job, record, holder) then return ask_partition(job) end
+  if verified == 1 then bind_delivery(result, job, record, digest, holder) end
   if failing == 1 and not cancel then redis.call('HSET', result, 'failing', 1) end
 end
 if queue ~= '' then redis.call('HSET', result, 'queue', queue) end

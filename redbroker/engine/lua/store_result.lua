@@ -24,34 +24,31 @@
 
 local SMALL_BYTES = 4096
 
-if queue ~= '' and (redis.call('HGET', result, 'queue') or queue) ~= queue then return -1 end -- of another queue
-if is_other_job(result, digest) then return OTHER_JOB end
+local job = load_job(result)
+if queue ~= '' and (job.queue or queue) ~= queue then return -1 end -- of another queue
+if is_other_job(job, digest) then return OTHER_JOB end
 if record ~= '' then
-  local has_value = redis.call('HEXISTS', result, 'value') == 1
-  local cancel, until_ms, last_attempt, own_holder =
-    unpack(redis.call('HMGET', result, 'cancel', 'until', 'attempt', 'holder'))
+  local has_value = job.value ~= false
+  local cancel = job.cancel
   if has_value and not cancel then
     allow_when_full(result)
     redis.call('HSET', result, 'queue', queue) -- the call may be a repeated one, and WAIT covers only writes
     return 1
   end
-  local lost_attempts = tonumber(string.match(holder, '^%d+')) - tonumber(last_attempt or 0)
-  local is_own_success = string.sub(value, 1, 1) == '=' and is_own_record(result, record)
+  local lost_attempts = tonumber(string.match(holder, '^%d+')) - job.attempt
+  local is_own_success = string.sub(value, 1, 1) == '=' and is_own_record(job, record)
   local is_restored = is_own_success and lost_attempts > 0
-  local is_latest = is_own_success and lost_attempts == 0 and own_holder == holder
-  local may_store = verified == 1 or is_restored or is_latest or is_running_delivery(result, record, holder)
-  if not may_store then return ask_partition(result) end
-  local has_ended = has_value or (cancel and tonumber(until_ms or 0) <= clock())
+  local is_latest = is_own_success and lost_attempts == 0 and job.holder == holder
+  local may_store = verified == 1 or is_restored or is_latest or is_running_delivery(job, record, holder)
+  if not may_store then return ask_partition(job) end
+  local has_ended = has_value or (cancel and job.until_ms <= clock())
   if has_ended and not is_restored then value = has_value and '' or if_cancelled end
 end
 if value == '' and redis.call('EXISTS', result) == 0 then return 1 end
-if string.sub(value, 1, 1) == '!' then
-  local stored_value = redis.call('HGET', result, 'value')
-  if stored_value and string.sub(stored_value, 1, 1) == '=' then value = '' end
-end
+if string.sub(value, 1, 1) == '!' and job.value and string.sub(job.value, 1, 1) == '=' then value = '' end
 if #value <= SMALL_BYTES then allow_when_full(result) end
 if value ~= '' then redis.call('HSET', result, 'value', value) end
-if queue ~= '' then redis.call('HSET', result, 'queue', queue) end
+if queue ~= '' and not job.queue then redis.call('HSET', result, 'queue', queue) end
 if cancelled == 1 then redis.call('HSET', result, 'cancel', 1) end
 expire(result, ttl_ms, held)
 local is_published = #value <= SMALL_BYTES and string.sub(value, 1, 1) == '=' and not string.find(value, '\1', 1, true)

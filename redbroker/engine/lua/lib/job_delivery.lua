@@ -10,19 +10,29 @@
 
 local OTHER_JOB = -2 -- the reply if the record only has the id of this job
 
--- Returns whether a record with this digest is another job than the one whose state is `hash`.
-local function is_other_job(hash, record_digest)
+-- Returns the fields of a job's state by their names. One that is missing is false.
+local function load_job(hash)
+  local job = {}
+  job.queue, job.value, job.cancel, job.sent, job.attempt, job.until_ms, job.record, job.digest, job.holder,
+    job.failing = unpack(redis.call('HMGET', hash,
+      'queue', 'value', 'cancel', 'sent', 'attempt', 'until', 'record', 'digest', 'holder', 'failing'))
+  job.attempt = tonumber(job.attempt or 0)
+  job.until_ms = tonumber(job.until_ms or 0)
+  return job
+end
+
+-- Returns whether a record with this digest is another job.
+local function is_other_job(job, record_digest)
   if record_digest == '' then return false end
-  local job_digest, sent = unpack(redis.call('HMGET', hash, 'digest', 'sent'))
-  job_digest = job_digest or string.match(sent or '', '"digest":"(%x+)"')
+  local job_digest = job.digest or string.match(job.sent or '', '"digest":"(%x+)"')
   return job_digest ~= nil and job_digest ~= record_digest
 end
 
 -- Returns whether the state shows that this is the record of the job, or names no record.
-local function is_own_record(hash, record_name)
-  local own_record, sent = unpack(redis.call('HMGET', hash, 'record', 'sent'))
-  if own_record then return own_record == record_name end
-  local topic, partition, offset = string.match(sent or '', '"topic":"([^"]+)".-"partition":(%d+),"offset":(%-?%d+)')
+local function is_own_record(job, record_name)
+  if job.record then return job.record == record_name end
+  local sent = job.sent or ''
+  local topic, partition, offset = string.match(sent, '"topic":"([^"]+)".-"partition":(%d+),"offset":(%-?%d+)')
   if not topic then return true end
   if offset ~= '-1' then return record_name == topic .. ':' .. partition .. ':' .. offset end
   -- The job has waited beside the log, so its offset is unknown. It is not in the log before its time.
@@ -31,23 +41,20 @@ local function is_own_record(hash, record_name)
 end
 
 -- Returns whether the state shows that a delivery has begun the last attempt, and that its lock has not ended.
-local function is_running_delivery(hash, record_name, record_holder)
-  local own_record, own_holder, last_attempt, until_ms =
-    unpack(redis.call('HMGET', hash, 'record', 'holder', 'attempt', 'until'))
-  if own_record ~= record_name or own_holder ~= record_holder then return false end
+local function is_running_delivery(job, record_name, record_holder)
+  if job.record ~= record_name or job.holder ~= record_holder then return false end
   -- Earlier versions store only the number of their attempt.
-  local is_last = tonumber(string.match(record_holder, '^%d+')) >= tonumber(last_attempt or 0)
-  return is_last and tonumber(until_ms or 0) > clock()
+  local is_last = tonumber(string.match(record_holder, '^%d+')) >= job.attempt
+  return is_last and job.until_ms > clock()
 end
 
 -- Returns the reply that lets the caller check a delivery in its partition.
-local function ask_partition(hash)
-  local own_record, sent, cancel = unpack(redis.call('HMGET', hash, 'record', 'sent', 'cancel'))
-  return {own_record or '', sent or '', cancel and 1 or 0}
+local function ask_partition(job)
+  return {job.record or '', job.sent or '', job.cancel and 1 or 0}
 end
 
 -- Stores that the job belongs to this delivery. If its record is a new one, no dead letter of it is on its way.
-local function bind_delivery(hash, record_name, record_digest, record_holder)
-  if redis.call('HGET', hash, 'record') ~= record_name then redis.call('HDEL', hash, 'failing') end
+local function bind_delivery(hash, job, record_name, record_digest, record_holder)
+  if job.failing and job.record ~= record_name then redis.call('HDEL', hash, 'failing') end
   redis.call('HSET', hash, 'record', record_name, 'digest', record_digest, 'holder', record_holder)
 end
