@@ -36,14 +36,14 @@ PROCESSES_NEED_TIME = "real processes must finish within the referee's patience"
         ("live", QUICK_SEEDS[:3]),
         ("faults", QUICK_SEEDS[:2]),
         *in_long(
-            ("single", range(100)),
-            ("backlog", range(200)),
-            ("live", range(100)),
-            ("faults", range(60)),
-            ("faults-live", range(20)),
+            ("single", range(125)),
+            ("backlog", range(250)),
+            ("live", range(125)),
+            ("faults", range(75)),
+            ("faults-live", range(25)),
         ),
-        in_real_time(PROCESSES_NEED_TIME, "redis", range(18)),
-        in_real_time(PROCESSES_NEED_TIME, "redis-live", range(12)),
+        in_real_time(PROCESSES_NEED_TIME, "redis", range(23)),
+        in_real_time(PROCESSES_NEED_TIME, "redis-live", range(15)),
     ],
 )
 def test_drawn_programs_give_the_results_of_their_queries(mode: str, seeds: Iterable[int]) -> None:
