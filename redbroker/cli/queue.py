@@ -325,7 +325,7 @@ def format_pause_note(name: str) -> str:
 
 
 def format_limit_notes(queue: QueueRow) -> list[str]:
-    """Return a line for each limit that jobs of a queue wait for, and for each in which its processes differ."""
+    """Return a line for each limit that holds jobs back, or that some processes of the queue do not have."""
     limits = queue.get("limits", [])
     sentences = describe_waits(limits) + describe_differences(limits)
     return [f"{queue['queue']}: {sentence}" for sentence in sentences]

@@ -314,7 +314,9 @@ async def test_a_report_loads_only_the_jobs_that_it_shows_and_counts_them_for_th
     )
     await team.limit("consumer_byte_rate", 1_000)
     first, second = [await team.worker.send(report.API, 0, report="queue", name="shop.wide") for _ in "12"]
-    assert ([each["id"] for each in orjson.loads(first.json)["next_delayed"]], len(ranks)) == (ids[:10], 10)
+    delayed_jobs = orjson.loads(first.json)["next_delayed"]
+    assert [job["id"] for job in delayed_jobs] == ids[:10]
+    assert len(ranks) == 10
     assert first.throttle_time_ms and "consumer_byte_rate" in second.error_message
 
 
