@@ -1,1 +1,1 @@
-"""Three services that never call each other: `python -m examples.services`."""
+"""Four services that never call each other: `python -m examples.services`."""

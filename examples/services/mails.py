@@ -1,4 +1,7 @@
-"""Writes to the customer, with a handler for each type of event."""
+"""Writes to the customer, with a handler for each type of event.
+
+It has no inbox: if an event is sent to all groups again, the customer gets a second mail.
+"""
 
 import logging
 

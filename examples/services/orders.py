@@ -20,7 +20,9 @@ def buy() -> None:
     """Store an order and its event in one transaction, as a web request would."""
     with engine.begin() as db:
         order = db.execute(text("INSERT INTO orders (state) VALUES ('placed')")).lastrowid
-        outbox.add(db, orders, Placed(order, cents=900 if order % 3 else 90_000), key=str(order))
+        cents = 900 if order % 3 else 90_000
+        country = "IT" if order == 2 else "DE"
+        outbox.add(db, orders, Placed(order, cents, country), key=str(order))
     logging.info("Order %d is placed.", order)
 
 

@@ -14,6 +14,7 @@ class Placed:
 
     order: int
     cents: int
+    country: str
     type: Literal["placed"] = "placed"
 
 
@@ -22,6 +23,7 @@ class Paid:
     """The money has arrived."""
 
     order: int
+    country: str
     type: Literal["paid"] = "paid"
 
 

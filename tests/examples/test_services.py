@@ -1,4 +1,4 @@
-"""One command starts the three services, and each order passes all of them."""
+"""One command starts the four services, and each order passes all of them, but for one that is not shipped."""
 
 from __future__ import annotations
 
@@ -17,7 +17,14 @@ from tests.support.programs import ROOT
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
 
-LINES = ("Order 1 is paid.", "Thank you for order 1.", "Order 3 is declined.", "Order 3 needs another card.")
+LINES = (
+    "Order 1 is paid.",
+    "Thank you for order 1.",
+    "Order 3 is declined.",
+    "Order 3 needs another card.",
+    "Order 1 is shipped with DHL.",
+    "Thank you for order 2.",
+)
 
 
 async def test_each_order_passes_all_services(
@@ -27,13 +34,15 @@ async def test_each_order_passes_all_services(
     monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.url)
     caplog.set_level(logging.INFO)
     async with contextlib.AsyncExitStack() as stack:
-        for name in ("mails", "billing", "orders"):
+        for name in ("mails", "shipping", "billing", "orders"):
             service = runpy.run_module(f"examples.services.{name}")
             if "engine" in service:
                 stack.callback(service["engine"].dispose)
             await stack.enter_async_context(service["app"])
         await until(lambda: {*LINES} <= {*caplog.messages}, 60)
-    assert "Traceback" not in caplog.text
+        await until(lambda: any(record.exc_info for record in caplog.records), 60)
+    errors = {str(record.exc_info[1]).partition(":")[0] for record in caplog.records if record.exc_info}
+    assert errors == {"no carrier for IT"}
 
 
 @pytest.mark.long
@@ -50,5 +59,5 @@ def test_orders_are_billed_and_confirmed(tmp_path: Path) -> None:
         finally:
             example.terminate()
             print(log.read_text())
-    assert example.returncode == 0 and log.read_text().count("Has stopped.") == 3
-    assert "Traceback" not in log.read_text()
+    assert example.returncode == 0 and log.read_text().count("Has stopped.") == 4
+    assert set(re.findall(r"^\w+Error(?=: )", log.read_text(), re.M)) <= {"LookupError"}
