@@ -84,4 +84,5 @@ INDEX: Mapping[int, Entry] = {
     21061: Entry("change_queue", 0, 0),
     21062: Entry("call_queues", 0, 0),
     21063: Entry("lock_jobs", 0, 0),
+    21064: Entry("mark_dismissed", 0, 0),
 }

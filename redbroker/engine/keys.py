@@ -39,7 +39,8 @@ Partition: rb:{TOPIC:PARTITION}:…
         cleaned          first offset that is not compacted      cleaned_written  `written` at this offset
         tombstones       how many the last compaction kept       swapped      its lease holder
         horizons         "<offset>:<ms> …": tombstones before this offset were compacted at this time
-        resent           "<first>-<last> …": offsets of dead letters that were resent
+        resent           "<first>-<last> …": offsets of dead letters that were resent or dismissed
+        dismissed        "<first>-<last> …": those of them that were dismissed
         mirrored         exists after `redbroker mirror finish`: no mirror may append any more
         stable           first offset of the oldest open transaction; missing without one
         aborted          offset of the newest marker that aborts a transaction; missing without one

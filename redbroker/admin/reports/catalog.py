@@ -36,9 +36,11 @@ TOPIC_BUCKET_BYTES: Report[list[int] | None] = Report("topic.bucket_bytes")
 TOPIC_CONFIGS: Report[TopicConfigs] = Report("topic.configs")
 TOPIC_COUNTS: Report[list[int]] = Report("topic.counts")
 """The number of records in each of the requested ranges."""
+TOPIC_MARKS: Report[list[list[str]]] = Report("topic.marks")
+"""For each partition, the offsets of the closed and of the dismissed dead letters, in the format of `OffsetRanges`."""
 TOPIC_PARTITIONS: Report[list[PartitionState]] = Report("topic.partitions")
 TOPIC_RESENT: Report[list[str]] = Report("topic.resent")
-"""The offsets of the resent dead letters of each partition, in the format of `OffsetRanges`."""
+"""The offsets of the closed dead letters of each partition. Commands and workers of 0.8 lack `TOPIC_MARKS`."""
 TOPIC_WORK: Report[list[WorkRow]] = Report("topic.work")
 
 # Where the type of these allows None, it means that the group or the queue does not exist.

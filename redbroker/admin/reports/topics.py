@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, TypedDict, final
 
 from redbroker.admin.reports.applications import load_applications_reading
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.log.offset_ranges import load_resent
+from redbroker.engine.log.dead_letter_marks import load_partition_marks
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.values import build_static_configs
 
@@ -159,12 +159,17 @@ async def load_partition_states(engine: Engine, request: ReportRequest) -> list[
     return states
 
 
-async def load_resent_offsets(engine: Engine, request: ReportRequest) -> list[str]:
-    """Return for each partition the offsets of the dead letters that were resent, as `OffsetRanges` formats them."""
+async def load_marks(engine: Engine, request: ReportRequest) -> list[list[str]]:
+    """Return for each partition the offsets of the closed and of the dismissed dead letters, as formatted ranges."""
     topic = await require_topic(engine, request)
     partitions = [engine.log.partitions.get(topic, partition) for partition in range(topic.partitions)]
-    resent_offsets = await asyncio.gather(*(load_resent(engine.storage, partition) for partition in partitions))
-    return [str(offsets) for offsets in resent_offsets]
+    all_marks = await asyncio.gather(*(load_partition_marks(engine.storage, partition) for partition in partitions))
+    return [[str(marks.closed), str(marks.dismissed)] for marks in all_marks]
+
+
+async def load_closed_offsets(engine: Engine, request: ReportRequest) -> list[str]:
+    """Return for each partition the offsets of the dead letters that were resent or dismissed, as formatted ranges."""
+    return [closed for closed, _ in await load_marks(engine, request)]
 
 
 async def load_configs(engine: Engine, request: ReportRequest) -> TopicConfigs:

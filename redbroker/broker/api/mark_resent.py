@@ -7,36 +7,37 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
-from typing import Any
+from typing import Any, Literal
 
-from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
-from redbroker.engine.log.offset_ranges import LEASE_MS, load_resent, save_resent, take_resend_lease
-from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.log.dead_letter_marks import store_marks
+from redbroker.engine.log.offset_ranges import LEASE_MS, take_resend_lease
 from redbroker.security.permissions import Permission
 
+REQUEST = """
+    topic             str
+    holder            str
+    release           bool
+    letters           []
+        partition     i32
+        offset        i64
+"""
+RESPONSE = """
+    throttle_time_ms  i32
+    error_code        i16
+    error_message     str  0+  ?0+ =null
+    wait_ms           i32
+"""
 API = api(
     key=21_059,
     name="MarkResent",
     versions="0",
     flexible="0+",
     resource_permissions=(Permission.READ_TOPIC, Permission.WRITE_TOPIC),
-    request="""
-        topic             str
-        holder            str
-        release           bool
-        letters           []
-            partition     i32
-            offset        i64
-    """,
-    response="""
-        throttle_time_ms  i32
-        error_code        i16
-        error_message     str  0+  ?0+ =null
-        wait_ms           i32
-    """,
+    request=REQUEST,
+    response=RESPONSE,
 )
 
 DEAD_LETTERS_MAX = 1_000
@@ -45,10 +46,18 @@ HOLDER_LENGTH_MAX = 64
 
 @API
 async def mark_resent(request: Any, ctx: RequestContext) -> Any:
-    """Take, renew or release the lease for resending, and mark the dead letters of the request as resent.
+    """Take, renew or release the lease for resending, and mark the dead letters of the request as resent."""
+    wait_ms = await mark_with_lease(request, ctx, state="resent", change="resend dead letters")
+    return API.Response(wait_ms=wait_ms)
 
-    The lease ensures that only one process at a time resends the dead letters of a topic. `request.holder` identifies
-    the process. If another one has the lease, mark nothing, and return in `wait_ms` how long its lease still lasts.
+
+async def mark_with_lease(
+    request: Any, ctx: RequestContext, *, state: Literal["resent", "dismissed"], change: str
+) -> int:
+    """Take, renew or release the lease, mark the dead letters of the request, and audit that as `change`. Return 0.
+
+    The lease ensures that only one process at a time marks the dead letters of a topic. `request.holder` identifies
+    the process. If another one has the lease, mark nothing, and return how many milliseconds its lease still lasts.
     """
     for permission in API.resource_permissions:
         ctx.require(permission, request.topic)
@@ -63,28 +72,7 @@ async def mark_resent(request: Any, ctx: RequestContext) -> Any:
     lease_ms = 0 if request.release else LEASE_MS  # a lease of 0 ms releases it
     wait_ms = await take_resend_lease(storage, first_partition, request.holder, lease_ms)
     if request.letters and not wait_ms:
-        async with ctx.audit_block("resend dead letters", topic=topic.name, letters=str(len(request.letters))):
-            await store_marks(topic, request.letters, ctx)
-    return API.Response(wait_ms=wait_ms)
-
-
-async def store_marks(topic: Topic, dead_letters: list[Any], ctx: RequestContext) -> None:
-    """Mark dead letters as resent, by adding their offsets to the stored set of resent offsets of their partition.
-
-    Offsets outside of the log are ignored. Stored offsets of records that were deleted meanwhile are removed.
-    """
-    log = ctx.engine.log
-    storage = ctx.engine.storage
-    offsets_by_partition = defaultdict[int, list[int]](list)
-    for dead_letter in dead_letters:
-        offsets_by_partition[dead_letter.partition].append(dead_letter.offset)
-    all_bounds = await log.bounds([(topic, index) for index in offsets_by_partition])
-    for index, bounds_or_error in zip(offsets_by_partition, all_bounds, strict=True):
-        bounds = value_or_raise(bounds_or_error)
-        partition = log.partitions.get(topic, index)
-        resent_offsets = await load_resent(storage, partition)
-        resent_offsets.drop_before(bounds.log_start_offset)
-        for offset in offsets_by_partition[index]:
-            if bounds.log_start_offset <= offset < bounds.high_watermark:
-                resent_offsets.add(offset)
-        await save_resent(storage, partition, resent_offsets)
+        positions = [(dead_letter.partition, dead_letter.offset) for dead_letter in request.letters]
+        async with ctx.audit_block(change, topic=topic.name, letters=str(len(positions))):
+            await store_marks(ctx.engine, topic, positions, state)
+    return wait_ms

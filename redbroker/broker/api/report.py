@@ -4,7 +4,7 @@
 * A report omits the topics, groups and transactional ids that the client may not describe.
 * A queue needs the permission on its group and on all its topics. Its jobs need Read on the topics.
 * The jobs that a report on a queue loads count for the client's quota to consume.
-* Where an open transaction begins, and which dead letters were resent, needs Read on the topic.
+* Where an open transaction begins, and which dead letters were resent or dismissed, needs Read on the topic.
 * `group.hidden_retries` has names and counts of the retry topics of a group, with Read on their source.
 * The report `principal` is the name of the client itself, and needs no permission.
 * The report `permission` fails if the client lacks the permission that it names. Commands ask before their changes.
@@ -62,6 +62,7 @@ API = api(
 
 PERMISSIONS = {
     "topic.configs": Permission.DESCRIBE_CONFIGS_TOPIC,
+    "topic.marks": Permission.READ_TOPIC,
     "topic.resent": Permission.READ_TOPIC,
     "topic": Permission.DESCRIBE_TOPIC,
     "group": Permission.DESCRIBE_GROUP,

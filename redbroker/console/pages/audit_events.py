@@ -60,6 +60,7 @@ SENTENCES_BY_CHANGE = {
     "delete messages": ["deleted messages of the topic {topic}"],
     "send message": ["sent a message to the topic {topic}"],
     "resend dead letters": ["resent dead letters of the topic {topic}"],
+    "dismiss dead letters": ["dismissed dead letters of the topic {topic}"],
     "cancel job": ["cancelled a job of the queue {queue}"],
     "run job": ["started a job of the queue {queue} early"],
     "pause queue": ["paused the queue {queue}"],

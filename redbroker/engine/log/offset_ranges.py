@@ -33,6 +33,9 @@ class OffsetRanges:
     def __str__(self) -> str:
         return " ".join(f"{first}-{last}" for first, last in self._ranges)
 
+    def __bool__(self) -> bool:
+        return bool(self._ranges)
+
     def __contains__(self, offset: int) -> bool:
         index = self._find_range_after(offset)
         if index == 0:
@@ -55,6 +58,15 @@ class OffsetRanges:
             index -= 1
             first, _ = self._ranges.pop(index)
         self._ranges.insert(index, (first, last))
+
+    def discard(self, offset: int) -> None:
+        """Remove one offset, if it is in the set."""
+        if offset not in self:
+            return
+        index = self._find_range_after(offset) - 1
+        first, last = self._ranges[index]
+        parts = [(first, offset - 1), (offset + 1, last)]
+        self._ranges[index : index + 1] = [(start, end) for start, end in parts if start <= end]
 
     def count(self, start: int, end: int) -> int:
         """Return how many offsets from `start` to `end` (exclusive) are in the set."""

@@ -21,7 +21,7 @@ from redbroker.base.units import format_count
 from redbroker.operations.dead_letters.letters import (
     DeadLetter,
     find_dead_letter_topics,
-    load_resent_offsets,
+    load_marks,
     read_dead_letters,
     resolve_span,
 )
@@ -140,12 +140,12 @@ async def _find_originals(cluster: OverRedis, name: str, outcome: ResetOutcome) 
 async def _read_resent(cluster: OverRedis) -> AsyncIterator[tuple[str, DeadLetter]]:
     """Yield the dead letters of all topics that were resent, each after the name of its dead-letter topic."""
     for topic in await find_dead_letter_topics(cluster):
-        resent_offsets = await load_resent_offsets(cluster, topic)
+        marks = await load_marks(cluster, topic)
         starts, ends = await resolve_span(cluster, topic, positions=())
-        if not any(resent_offsets[partition].count(start, ends[partition]) for partition, start in starts.items()):
+        if not any(marks[partition].closed.count(start, ends[partition]) for partition, start in starts.items()):
             continue
         async for dead_letter in read_dead_letters(cluster, topic, (starts, ends)):
-            if dead_letter.record.offset in resent_offsets[dead_letter.partition]:
+            if marks[dead_letter.partition].get_state(dead_letter.record.offset) == "resent":
                 yield topic.name, dead_letter
 
 

@@ -12,11 +12,12 @@ from redbroker.admin.counts import count_records_between
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
 from redbroker.app.retries import HEADER_PREFIX, History, parse_history
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.retry_topics import RESUME_HEADERS
 from redbroker.base.types import split_into_chunks
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.loads import limit_page_bytes
+from redbroker.engine.log.dead_letter_marks import Marks
 from redbroker.engine.log.offset_ranges import OffsetRanges
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA_PREFIX
 from redbroker.operations.records.nearest import read_nearest_record
@@ -180,8 +181,20 @@ async def read_dead_letters(cluster: Cluster, topic: Topic, span: Span) -> Async
                     yield dead_letter
 
 
+async def load_marks(cluster: Cluster, topic: Topic) -> list[Marks]:
+    """Return the marks of each partition. `marks[partition].get_state(offset)` is "open", "resent" or "dismissed"."""
+    try:
+        rows = await cluster.load_report(catalog.TOPIC_MARKS, topic.name)
+    except KafkaError as error:
+        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
+            raise
+        # A worker of 0.8 only knows which dead letters are closed.
+        rows = [[closed, ""] for closed in await cluster.load_report(catalog.TOPIC_RESENT, topic.name)]
+    return [Marks(OffsetRanges(closed), OffsetRanges(dismissed)) for closed, dismissed in rows]
+
+
 async def load_resent_offsets(cluster: Cluster, topic: Topic) -> list[OffsetRanges]:
-    """Return for each partition the offsets of the dead letters that were resent."""
+    """Return for each partition the offsets of the dead letters that were resent or dismissed."""
     formatted_ranges = await cluster.load_report(catalog.TOPIC_RESENT, topic.name)
     return [OffsetRanges(ranges) for ranges in formatted_ranges]
 

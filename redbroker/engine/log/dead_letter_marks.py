@@ -1,0 +1,81 @@
+"""Stores which dead letters were resent, and which were dismissed. Both kinds are closed, and the others are open.
+
+The marks are two fields in the state of a partition, so they are deleted with it. The field `resent` has all closed
+dead letters, also the dismissed ones. So a process of 0.8, which knows only that field, leaves them out, too.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from redbroker.base.errors import value_or_raise
+from redbroker.engine.log.offset_ranges import RESENT, OffsetRanges
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.log.partition import Partition
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.storage import Storage
+
+DISMISSED = "dismissed"
+
+DeadLetterState = Literal["open", "resent", "dismissed"]
+
+
+class Marks(NamedTuple):
+    """The offsets of the closed dead letters of one partition."""
+
+    closed: OffsetRanges
+    """Those that were resent or dismissed."""
+    dismissed: OffsetRanges
+
+    def get_state(self, offset: int) -> DeadLetterState:
+        """Return whether the dead letter at an offset is open, resent or dismissed."""
+        if offset in self.dismissed:
+            return "dismissed"
+        return "resent" if offset in self.closed else "open"
+
+    def close(self, offset: int, state: Literal["resent", "dismissed"]) -> None:
+        """Mark a dead letter. A dismissed one can still be resent, but a resent one stays resent: its copy exists."""
+        if state == "resent":
+            self.dismissed.discard(offset)
+        elif offset not in self.closed:
+            self.dismissed.add(offset)
+        self.closed.add(offset)
+
+
+async def load_partition_marks(storage: Storage, partition: Partition) -> Marks:
+    """Return the marks of the dead letters in a partition."""
+    key = partition.keys.state
+    closed, dismissed = await storage.call(key, "HMGET", key, RESENT, DISMISSED)
+    return Marks(OffsetRanges((closed or b"").decode()), OffsetRanges((dismissed or b"").decode()))
+
+
+async def store_marks(
+    engine: Engine, topic: Topic, positions: Iterable[tuple[int, int]], state: Literal["resent", "dismissed"]
+) -> None:
+    """Mark the dead letters at these (partition, offset). The caller must hold the lease of `take_resend_lease`.
+
+    Offsets outside of the log are ignored. The marks of records that were deleted meanwhile are removed.
+    """
+    offsets_by_partition = defaultdict[int, list[int]](list)
+    for index, offset in positions:
+        offsets_by_partition[index].append(offset)
+    all_bounds = await engine.log.bounds([(topic, index) for index in offsets_by_partition])
+    for index, bounds_or_error in zip(offsets_by_partition, all_bounds, strict=True):
+        bounds = value_or_raise(bounds_or_error)
+        partition = engine.log.partitions.get(topic, index)
+        marks = await load_partition_marks(engine.storage, partition)
+        had_dismissed = bool(marks.dismissed)
+        marks.closed.drop_before(bounds.log_start_offset)
+        marks.dismissed.drop_before(bounds.log_start_offset)
+        for offset in offsets_by_partition[index]:
+            if bounds.log_start_offset <= offset < bounds.high_watermark:
+                marks.close(offset, state)
+        fields = [RESENT, str(marks.closed)]
+        if had_dismissed or marks.dismissed:
+            fields += [DISMISSED, str(marks.dismissed)]
+        key = partition.keys.state
+        await engine.storage.call(key, "HSET", key, *fields)
