@@ -229,7 +229,7 @@ def test_letters_in_a_transaction_are_found(bury: Any, storage: Server) -> None:
 
 def test_a_killed_process_repeats_at_most_one_portion(bury: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     bury(250)
-    save = senders.save_resent
+    save = senders.store_marks
     saved = 0
 
     async def killed(*args: Any) -> None:
@@ -239,7 +239,7 @@ def test_a_killed_process_repeats_at_most_one_portion(bury: Any, monkeypatch: py
             raise OSError("killed")
         await save(*args)
 
-    monkeypatch.setattr(senders, "save_resent", killed)
+    monkeypatch.setattr(senders, "store_marks", killed)
     assert command("dlq", "resend", "dead", "--all", "--yes").code == 1
     assert command("dlq", "resend", "dead", "--all", "--yes").code == 0
     sent = Counter(command("consume", "orders").lines)

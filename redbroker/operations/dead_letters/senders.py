@@ -19,7 +19,8 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.client.producer.producer import Producer
 from redbroker.engine.interface import require_redis
-from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges, save_resent, take_resend_lease
+from redbroker.engine.log.dead_letter_marks import store_marks
+from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges, take_resend_lease
 from redbroker.engine.metadata.configs import queue_of
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.jobs.origin import Origin
@@ -71,6 +72,9 @@ class Sender(Protocol):
         `resent_offsets` has all sent offsets of each partition, including these.
         """
 
+    async def mark_dismissed(self, positions: Sequence[tuple[int, int]]) -> None:
+        """Store that the dead letters at these (partition, offset) were dismissed."""
+
     async def send(self, dead_letter: DeadLetter) -> str:
         """Send a dead letter; a job keeps its unique string. Return why it was not sent, or an empty string."""
 
@@ -92,10 +96,11 @@ class RedisSender:
         return await take_resend_lease(self._engine.storage, first_partition, self._lease_id, duration_ms)
 
     async def mark_resent(self, positions: Sequence[tuple[int, int]], resent_offsets: Sequence[OffsetRanges]) -> None:
-        changed_partitions = {partition for partition, _ in positions}
-        for partition in changed_partitions:
-            log_partition = self._engine.log.partitions.get(self.topic, partition)
-            await save_resent(self._engine.storage, log_partition, resent_offsets[partition])
+        if positions:
+            await store_marks(self._engine, self.topic, positions, "resent")
+
+    async def mark_dismissed(self, positions: Sequence[tuple[int, int]]) -> None:
+        await store_marks(self._engine, self.topic, positions, "dismissed")
 
     async def send(self, dead_letter: DeadLetter) -> str:
         """Send a dead letter to its original topic. Return why it was not sent, or an empty string.
@@ -175,20 +180,35 @@ class PortSender:
 
     async def lease(self, *, release: bool = False) -> int:
         """Take, renew or `release` the lease to resend. Return 0, or the milliseconds that another process has it."""
-        return await self._request_mark_resent(release=release)
+        return await self._request_marking("mark_resent", release=release)
 
     async def mark_resent(self, positions: Sequence[tuple[int, int]], resent_offsets: Sequence[OffsetRanges]) -> None:
         """Store that the dead letters at these (partition, offset) were sent. `UsageError` if the lease was lost."""
         if not positions:
             return
         structs = [{"partition": partition, "offset": offset} for partition, offset in positions]
-        other_lease_ms = await self._request_mark_resent(letters=structs)
+        other_lease_ms = await self._request_marking("mark_resent", letters=structs)
         if other_lease_ms:
             raise UsageError(
                 f"This command was away for too long, and another process resends dead letters of"
                 f" {self.topic.name} now."
                 f" It may send {len(positions)} of them twice."
             )
+
+    async def mark_dismissed(self, positions: Sequence[tuple[int, int]]) -> None:
+        """Store that the dead letters at these (partition, offset) were dismissed.
+
+        Raises `UsageError` if the lease was lost, or if the worker is too old.
+        """
+        structs = [{"partition": partition, "offset": offset} for partition, offset in positions]
+        try:
+            other_lease_ms = await self._request_marking("mark_dismissed", letters=structs)
+        except KafkaError as error:
+            if error.code is not ErrorCode.UNSUPPORTED_VERSION:
+                raise
+            raise UsageError("this worker cannot dismiss dead letters; fix: update it, or use --storage") from None
+        if other_lease_ms:
+            raise UsageError(f"another process changes dead letters of {self.topic.name} now; fix: repeat this later")
 
     async def send(self, dead_letter: DeadLetter) -> str:
         """Send a dead letter to its original topic. Return why it was not sent, or an empty string.
@@ -241,17 +261,15 @@ class PortSender:
         id_with_this_unique = orjson.loads(result.json)
         return "" if id_with_this_unique == job_id else UNIQUE_IS_TAKEN
 
-    async def _request_mark_resent(self, **fields: Any) -> int:
-        """Send a MarkResent request, with retries. It also takes or renews the lease to resend, or releases it.
+    async def _request_marking(self, api: str, **fields: Any) -> int:
+        """Send MarkResent or MarkDismissed, with retries. It also takes or renews the lease, or releases it.
 
         Return 0, or if another process has the lease, the milliseconds until it expires.
         """
         connection = self.cluster.connection
 
         async def ask() -> Any:
-            return raise_if_error(
-                await connection.ask("mark_resent", topic=self.topic.name, holder=self._lease_id, **fields)
-            )
+            return raise_if_error(await connection.ask(api, topic=self.topic.name, holder=self._lease_id, **fields))
 
         timeout_s = self.cluster.settings.storage_timeout_ms / 1_000
         response = await Backoff(0.1, 1.0).retry(ask, within_s=timeout_s)
