@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import re
 import sys
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
@@ -15,6 +16,7 @@ import typer
 from redbroker.base.errors import UsageError
 from redbroker.base.units import TIME_EXAMPLES, parse_time_ms
 from redbroker.cli.completion import complete_groups
+from redbroker.cli.folding import FoldOption, describe_folded, should_fold
 from redbroker.cli.output import build_table, print_page, select_columns, watch
 from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import EveryOption, Format, FormatOption, StorageOption, WatchOption, run_with_cluster
@@ -27,6 +29,7 @@ if TYPE_CHECKING:
 
 EXIT_UNREADABLE = 1
 EXIT_TOO_FAR_BEHIND = 3
+COLUMNS = ("group", "state", "topic", "lag", "lag_s")
 
 
 def command(
@@ -41,6 +44,7 @@ def command(
     ] = None,
     watching: WatchOption = False,
     every_s: EveryOption = 1.0,
+    fold: FoldOption = None,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
@@ -48,17 +52,19 @@ def command(
     limit = None if max_lag is None else parse_limit(max_lag)
     if watching and limit:
         raise UsageError("--max ends with a result and --watch never: choose one of them")
+    is_folded = should_fold(fold, {"--format json": output is Format.JSON, "--max": limit is not None})
+    render_rows = render_folded if is_folded else render
 
     from redbroker.admin.lag import load_lag_rows
 
     async def load_or_watch(cluster: Cluster) -> list[LagRow]:
         if watching:
-            await watch(lambda: load_lag_rows(cluster, groups or []), render, every_s, output)  # never returns
+            await watch(lambda: load_lag_rows(cluster, groups or []), render_rows, every_s, output)  # never returns
         return await load_lag_rows(cluster, groups or [])
 
     settings = load_cluster_settings(storage)
     rows = run_with_cluster(settings, load_or_watch)
-    print_page(output, rows, render)
+    print_page(output, rows, render_rows)
     if not rows and settings.bootstrap_server is not None:
         print("note: this shows only the groups that your user may describe", file=sys.stderr)
     if limit:
@@ -79,13 +85,27 @@ def parse_limit(word: str) -> tuple[Literal["lag", "lag_s"], float]:
     return "lag_s", limit_ms / 1_000
 
 
-def render(rows: list[LagRow]) -> RenderableType:
+def render_folded(rows: list[LagRow]) -> RenderableType:
+    """Return the rows as a table in which the lag of a topic includes that of its retry topics."""
+    from rich.console import Group as Lines
+
+    from redbroker.admin.folding import fold_lag_rows
+
+    folded_rows = fold_lag_rows(rows)
+    folded_count = len(rows) - len(folded_rows)
+    if not folded_count:
+        return render(rows)
+    table = render(folded_rows, columns=("group", "state", "topic", "lag", "in_retries", "lag_s"))
+    return Lines(table, describe_folded(folded_count))
+
+
+def render(rows: Sequence[LagRow], columns: Sequence[str] = COLUMNS) -> RenderableType:
     """Return the rows as a table, and below it the errors."""
     from rich.console import Group as Lines
 
     if not rows:
         return "no groups yet: a consumer with a group.id creates one"
-    table_rows = [select_columns(row, ("group", "state", "topic", "lag", "lag_s")) for row in rows]
+    table_rows = [select_columns(row, columns) for row in rows]
     errors = []
     for row in rows:
         if row["error"]:

@@ -182,6 +182,7 @@ COUNT_COLUMNS = frozenset(
         "partitions",
         "records",
         "lag",
+        "in_retries",
         "withheld",
         "waiting",
         "delayed",

@@ -11,12 +11,13 @@ from redbroker.admin import topics as admin
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.positions import Position
 from redbroker.admin.reports import catalog
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import escape_controls
 from redbroker.base.types import TopicPartition
 from redbroker.base.units import format_count
 from redbroker.cli import copy
 from redbroker.cli.completion import complete_topics
+from redbroker.cli.folding import FoldOption, describe_folded, should_fold
 from redbroker.cli.output import print_json, print_result, print_rows
 from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import (
@@ -148,24 +149,62 @@ def _sum_memory(partitions: list[PartitionState], output: Format) -> int | str |
     return nbytes if output is Format.JSON else format_size(nbytes)
 
 
+async def _fold_retry_topics(cluster: Cluster, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the rows without those of retry topics. The row of their original topic names their groups instead.
+
+    If the groups cannot be read, as on Apache Kafka, no topic is known to be a retry topic, and all rows stay.
+    """
+    from redbroker.admin.folding import RETRY_TOPIC, find_retry_topics, list_readers
+
+    names = {row["topic"] for row in rows}
+    if not any(RETRY_TOPIC.fullmatch(name) for name in names):
+        return rows
+    try:
+        lag_rows = await cluster.load_report(catalog.ALL_GROUPS_LAG)
+    except (KafkaError, UsageError):
+        return rows
+    readers = [reader for reader in list_readers(lag_rows) if reader.topic in names]
+    retry_topics = find_retry_topics(names, readers)
+    if not retry_topics:
+        return rows
+
+    groups_by_topic: dict[str, list[str]] = {}
+    for reader in sorted(set(retry_topics.values())):
+        groups_by_topic.setdefault(reader.topic, []).append(reader.group)
+    folded_rows = []
+    for row in rows:
+        if row["topic"] not in retry_topics:
+            groups = groups_by_topic.get(row["topic"], ())
+            folded_rows.append({**row, "retry_topics_of": ", ".join(groups) or None})
+    return folded_rows
+
+
 @app.command("list")
 def list_topics(
     sizes: Annotated[bool, typer.Option("--sizes", "-s", help="Show records, bytes and memory, too.")] = False,
+    fold: FoldOption = None,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
     """List the topics."""
+    is_folded = should_fold(fold, {"--format json": output is Format.JSON, "--sizes": sizes})
 
-    async def load_rows(cluster: Cluster) -> list[dict[str, Any]]:
+    async def load_rows(cluster: Cluster) -> tuple[list[dict[str, Any]], int]:
+        """Return the rows, and the number of topics that are folded into them."""
         topics = sorted(cluster.get_topics().values(), key=lambda topic: topic.name)
         rows: list[dict[str, Any]] = [{"topic": topic.name, "partitions": topic.partitions} for topic in topics]
         if sizes:
             await _add_sizes(cluster, topics, rows, output)
-        return rows
+        if is_folded:
+            rows = await _fold_retry_topics(cluster, rows)
+        return rows, len(topics) - len(rows)
 
     settings = load_cluster_settings(storage)
     if_empty = add_storage_name("no topics yet: redbroker topic create NAME", settings)
-    print_rows(run_with_cluster(settings, load_rows), output, if_empty=if_empty)
+    rows, folded_count = run_with_cluster(settings, load_rows)
+    print_rows(rows, output, if_empty=if_empty)
+    if folded_count:
+        print(describe_folded(folded_count))
 
 
 @app.command()

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.admin.folding import fold_lag_rows
+from redbroker.admin.lag import rank_by_lag
 from redbroker.admin.topics import describe_configs_for_people
 from redbroker.console.access import Permission
 from redbroker.console.history import TopicState
@@ -25,7 +27,7 @@ class Summary(NamedTuple):
     retention: Sequence[str]
     """The retention limits in words, such as "7 d" or "compacted". Empty without the permission to see configs."""
     groups: Sequence[LagRow]
-    """Rows of `redbroker lag`, the largest lag first."""
+    """Rows of `redbroker lag`, the largest lag first. They include the lag in the retry topics of this topic."""
 
 
 def summarize_topic(console: Console, user: ConsoleUser, topic: Topic) -> Summary:
@@ -35,8 +37,17 @@ def summarize_topic(console: Console, user: ConsoleUser, topic: Topic) -> Summar
     if user.allows(Permission.DESCRIBE_CONFIGS_TOPIC, topic.name):
         configs = describe_configs_for_people(console.engine, topic)
         retention = describe_retention({config.name: config.value or "" for config in configs})
-    groups = [row for row in history.lag_rows if row["topic"] == topic.name and user.sees_lag(row)]
+    groups = select_lag_rows(history.lag_rows, user, topic.name)
     return Summary(history.topics.get(topic.name, TopicState()), retention, groups)
+
+
+def select_lag_rows(lag_rows: Sequence[LagRow], user: ConsoleUser, topic: str) -> list[LagRow]:
+    """Return a row for each group that reads a topic, as far as the user may see it, with its retries folded in."""
+    own_rows = {row["group"]: row for row in lag_rows if row["topic"] == topic and user.sees_lag(row)}
+    rows_of_readers = [row for row in lag_rows if row["group"] in own_rows and user.sees_lag(row)]
+    # A retry topic has no folded row, so it keeps its own.
+    folded_rows = {row["group"]: row for row in fold_lag_rows(rows_of_readers) if row["topic"] == topic}
+    return sorted({**own_rows, **folded_rows}.values(), key=rank_by_lag)
 
 
 def format_duration_ms(time_ms: int) -> str:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.routing import Route
 
+from redbroker.admin.folding import find_own_retry_topics, fold_lag_rows
 from redbroker.admin.groups import build_not_found_error
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.groups import is_application, load_snapshot
@@ -89,7 +90,7 @@ def _build_group_row(name: str, state: str, lags: Sequence[LagRow] | None, user:
 
     `lag` and `lag_s` are None if the lag is unknown, or if a topic cannot be read.
     """
-    visible_rows = [row for row in lags or () if row["topic"] and user.sees_lag(row)]
+    visible_rows = fold_lag_rows(row for row in lags or () if row["topic"] and user.sees_lag(row))
     error = next((row["error"] for row in visible_rows if row["error"]), None)
     is_lag_known = lags is not None and error is None
     return {
@@ -98,6 +99,7 @@ def _build_group_row(name: str, state: str, lags: Sequence[LagRow] | None, user:
         "error": error,
         "topics": sorted(row["topic"] or "" for row in visible_rows),
         "lag": sum(row["lag"] or 0 for row in visible_rows) if is_lag_known else None,
+        "in_retries": sum(row["in_retries"] or 0 for row in visible_rows) if is_lag_known else None,
         "lag_s": max((row["lag_s"] or 0.0 for row in visible_rows), default=0.0) if is_lag_known else None,
     }
 
@@ -124,8 +126,9 @@ def format_trend_line(samples: Sequence[tuple[float, float | None, float | None]
 
 
 async def show_group(request: Request) -> Response:
-    """Show the members and partitions of a group: `/group?name=…`.
+    """Show the members and partitions of a group: `/group?name=…&retries=1`.
 
+    Without `retries`, the page leaves out the retry topics of members, and their partitions in which nothing waits.
     A group id may contain any character, so it is no part of the path.
     """
     console = get_console(request)
@@ -135,12 +138,18 @@ async def show_group(request: Request) -> Response:
     snapshot = await load_snapshot(console.engine, ReportRequest(name, sees_topic=user.sees_topic))
     if snapshot is None:
         raise await build_not_found_error(get_cluster(request), name)
-    partitions = snapshot["partitions"]
+    shows_retries = request.query_params.get("retries") == "1"
+    topics = sorted({row["topic"] for row in snapshot["partitions"]})
+    retry_topics = set(find_own_retry_topics(name, topics))
+    folded_topics = set() if shows_retries else retry_topics
+    partitions = [row for row in snapshot["partitions"] if row["lag"] or row["topic"] not in folded_topics]
     # Copy the members, and format their partitions as ranges for display.
     members = [dict(member) for member in snapshot["members"][:MEMBERS_MAX]]
     for row, member in zip(members, snapshot["members"], strict=False):
         for role in ("assigned", "standby"):
-            row[role] = {topic: format_ranges(numbers) for topic, numbers in member[role].items()}
+            # A member that reads nothing but retry topics must not look idle.
+            shown_topics = [topic for topic in member[role] if topic not in folded_topics] or member[role]
+            row[role] = {topic: format_ranges(member[role][topic]) for topic in shown_topics}
     furthest_behind = sorted(partitions, key=lambda row: -row["lag"])[:PARTITIONS_MAX]
     return render_page(
         request,
@@ -149,6 +158,8 @@ async def show_group(request: Request) -> Response:
         members=members,
         partitions=sorted(furthest_behind, key=lambda row: (row["topic"], row["partition"])),
         partition_count=len(partitions),
+        retry_topic_count=len(retry_topics),
+        shows_retries=shows_retries,
         lag=snapshot["lag"],
         lag_s=snapshot["lag_s"],
         charted=user.sees_whole_group(name, console.history.lag_rows),

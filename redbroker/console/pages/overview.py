@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.admin.folding import find_retry_topics, fold_lag_rows, list_readers
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.broker.authorizer import CLUSTER_NAME
@@ -97,9 +98,11 @@ async def show_overview(request: Request) -> Response:
         find_group_problems(lag_rows, current=history.is_current),
         find_dead_letter_problems(await count_new_dead_letters(console, user)),
     )
-    topics = list_busiest_topics(console, user)
+    all_topics = list_busiest_topics(console, user)
+    retry_topics = find_retry_topics([row["topic"] for row in all_topics], list_readers(lag_rows))
+    topics = [row for row in all_topics if row["topic"] not in retry_topics]
     await correct_message_counts(console, topics[:ROWS], topic_field="topic")
-    lagging_rows = sorted((row for row in lag_rows if row["lag"]), key=lambda row: -(row["lag_s"] or 0))
+    lagging_rows = sorted((row for row in fold_lag_rows(lag_rows) if row["lag"]), key=lambda row: -(row["lag_s"] or 0))
     return render_page(
         request,
         "overview.html",
@@ -116,8 +119,9 @@ async def show_overview(request: Request) -> Response:
         shards=shards,
         topics=topics[:ROWS],
         topic_count=len(topics),
+        retry_topic_count=len(retry_topics),
         any_topic=not sees_cluster or bool(engine.topics.all()),
-        rate=sum(row["rate"] or 0 for row in topics),
+        rate=sum(row["rate"] or 0 for row in all_topics),
         group_count=len({row["group"] for row in lag_rows}),
         late=lagging_rows[:ROWS],
         late_count=len({row["group"] for row in lagging_rows}),

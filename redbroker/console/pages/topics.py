@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
+from redbroker.admin.folding import find_retry_topics, fold_lag_rows, list_readers
 from redbroker.admin.topics import create_topic
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.broker.authorizer import CLUSTER_NAME
@@ -36,8 +37,8 @@ if TYPE_CHECKING:
 
 ROWS_MAX = 100
 """Topics on one page."""
-INTERNAL = re.compile(r"__.*|.*\.retry-\d+|.*[.-](dlq|repartition|changelog)")
-"""Topics that apps create for themselves. The list hides them at first."""
+INTERNAL = re.compile(r"__.*|.*[.-](dlq|repartition|changelog)")
+"""Topics that apps create for themselves. The list hides them at first, and also retry topics."""
 
 Row = Mapping[str, Any]
 
@@ -106,11 +107,16 @@ async def render_topics(
     shows_internal = request.query_params.get("internal") == "1"
     all_topics = console.engine.topics.all().values()
     matching_topics = [topic for topic in all_topics if listing.matches(topic.name) and user.sees_topic(topic.name)]
+    lag_rows = [row for row in console.history.lag_rows if user.sees_lag(row)]
     if shows_internal or listing.name_filter:
-        listed_topics = matching_topics
+        topic_rows = build_topic_rows(matching_topics, console.history, lag_rows)
     else:
-        listed_topics = [topic for topic in matching_topics if not INTERNAL.fullmatch(topic.name)]
-    rows = listing.select_page(build_topic_rows(listed_topics, console.history, user))
+        names = [topic.name for topic in matching_topics]
+        hidden_names = {name for name in names if INTERNAL.fullmatch(name)}
+        hidden_names.update(find_retry_topics(names, list_readers(lag_rows)))
+        listed_topics = [topic for topic in matching_topics if topic.name not in hidden_names]
+        topic_rows = build_topic_rows(listed_topics, console.history, fold_lag_rows(lag_rows))
+    rows = listing.select_page(topic_rows)
     await correct_message_counts(console, rows, topic_field="name")
     return render_page(
         request,
@@ -118,7 +124,7 @@ async def render_topics(
         get_http_status(error),
         rows=rows,
         listing=listing,
-        hidden=len(matching_topics) - len(listed_topics),
+        hidden=len(matching_topics) - len(topic_rows),
         internal=shows_internal,
         may_create=user.console_is_writable and may_create(user),
         form=form or {},
@@ -134,11 +140,11 @@ def may_create(user: ConsoleUser) -> bool:
     return user.authorizer.allows_any(user.session, Permission.CREATE_TOPIC)
 
 
-def build_topic_rows(topics: Iterable[Topic], history: History, user: ConsoleUser) -> list[dict[str, Any]]:
+def build_topic_rows(topics: Iterable[Topic], history: History, lag_rows: Iterable[LagRow]) -> list[dict[str, Any]]:
     """Return the rows of the list. Values of topics that are not sampled yet are None."""
     lag_rows_by_topic: dict[str, list[LagRow]] = {}
-    for row in history.lag_rows:
-        if user.sees_lag(row) and row["topic"] is not None:
+    for row in lag_rows:
+        if row["topic"] is not None:
             lag_rows_by_topic.setdefault(row["topic"], []).append(row)
     return [
         {

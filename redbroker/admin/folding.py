@@ -1,0 +1,97 @@
+"""Folds retry topics into the topic and group that they belong to, for lists that people read.
+
+The name alone does not make a retry topic: a group must read the topic whose records it would hold. So a user's own
+`uploads.retry-1` stays in every list, and so do the retry topics of a deleted group.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from redbroker.admin.lag import rank_by_lag
+from redbroker.admin.reports.lag import LagRow
+from redbroker.base.retry_topics import list_retry_stems
+
+RETRY_TOPIC = re.compile(r"(?P<stem>.+)\.retry-[0-9]+")
+
+
+class Reader(NamedTuple):
+    """A group, and one topic that it reads."""
+
+    group: str
+    topic: str
+
+
+class FoldedLagRow(LagRow):
+    """The lag of a group in one topic and in its retry topics together."""
+
+    in_retries: int | None
+    """How many records of `lag` are in retry topics. None if there are no such topics, or the lag is unknown."""
+
+
+def list_readers(rows: Iterable[LagRow]) -> list[Reader]:
+    """Return the group and the topic of each lag row that has a topic."""
+    return [Reader(row["group"], row["topic"]) for row in rows if row["topic"] is not None]
+
+
+def find_retry_topics(topics: Iterable[str], readers: Iterable[Reader]) -> dict[str, Reader]:
+    """Return those of `topics` that hold the retries of one of `readers`, each with this reader."""
+    stems_by_topic = {}
+    for topic in topics:
+        if match := RETRY_TOPIC.fullmatch(topic):
+            stems_by_topic[topic] = match["stem"]
+    if not stems_by_topic:
+        return {}  # saves two hashes for each reader
+
+    readers_by_stem = {}
+    for reader in readers:
+        # Nothing is folded into a topic that may be folded itself, because both would then be missing.
+        if reader.topic not in stems_by_topic:
+            for stem in list_retry_stems(reader.topic, reader.group):
+                readers_by_stem[stem] = reader
+    return {topic: readers_by_stem[stem] for topic, stem in stems_by_topic.items() if stem in readers_by_stem}
+
+
+def find_own_retry_topics(group: str, topics: Sequence[str]) -> dict[str, str]:
+    """Return the retry topics of a group among the `topics` that it reads, each with its original topic."""
+    readers = [Reader(group, topic) for topic in topics]
+    return {name: reader.topic for name, reader in find_retry_topics(topics, readers).items()}
+
+
+def fold_lag_rows(rows: Iterable[LagRow]) -> list[FoldedLagRow]:
+    """Add the lag of each group in its retry topics to its row of the original topic. The largest lag comes first.
+
+    Pass only rows that the user may see, because a sum shows something of each of its parts.
+    """
+    rows_by_group: dict[str, list[LagRow]] = {}
+    for row in rows:
+        rows_by_group.setdefault(row["group"], []).append(row)
+    folded_rows = []
+    for group, group_rows in rows_by_group.items():
+        folded_rows += _fold_rows_of_group(group, group_rows)
+    return sorted(folded_rows, key=rank_by_lag)
+
+
+def _fold_rows_of_group(group: str, rows: Sequence[LagRow]) -> list[FoldedLagRow]:
+    topics = [reader.topic for reader in list_readers(rows)]
+    original_topics = find_own_retry_topics(group, topics)
+    retry_rows: dict[str | None, list[LagRow]] = {}
+    for row in rows:
+        if row["topic"] in original_topics:
+            retry_rows.setdefault(original_topics[row["topic"]], []).append(row)
+    return [_add_retries(row, retry_rows.get(row["topic"], ())) for row in rows if row["topic"] not in original_topics]
+
+
+def _add_retries(row: LagRow, retry_rows: Sequence[LagRow]) -> FoldedLagRow:
+    """Return the sum of a row and the rows of its retry topics. If one of them has an error, so has the sum."""
+    if row["error"] or not retry_rows:
+        return {**row, "in_retries": None}
+    for retry_row in retry_rows:
+        if retry_row["error"]:
+            error = f"{retry_row['topic']}: {retry_row['error']}"
+            return {**row, "lag": None, "lag_s": None, "in_retries": None, "error": error}
+    in_retries = sum(retry_row["lag"] or 0 for retry_row in retry_rows)
+    lag_s = max(part["lag_s"] or 0.0 for part in (row, *retry_rows))
+    return {**row, "lag": (row["lag"] or 0) + in_retries, "lag_s": lag_s, "in_retries": in_retries}

@@ -1,0 +1,81 @@
+"""`lag` and `topic list` fold retry topics for people, and never for scripts."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+
+import pytest
+
+from redbroker import Connection
+from tests.support.command import _Stream, as_json, command
+from tests.support.retry_topics import TOPICS, fill_retry_topics
+from tests.support.servers import Server
+
+FOOTER = "2 retry topics folded; --no-fold shows all topics"
+
+
+@pytest.fixture
+def storage(storage: Server) -> Server:
+    async def fill() -> None:
+        async with Connection(storage.unix_url) as connection:
+            await fill_retry_topics(connection)
+
+    asyncio.run(fill())
+    return storage
+
+
+@pytest.fixture
+def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_Stream, "isatty", lambda _: True)
+    monkeypatch.setenv("COLUMNS", "200")
+
+
+def read_lines(*words: str) -> list[str]:
+    """Return the lines that a command prints, without styles and with single spaces."""
+    plain_text = re.sub(r"\x1b\[[0-9;]*m", "", command(*words).out)
+    return [" ".join(line.split()) for line in plain_text.splitlines()]
+
+
+@pytest.mark.usefixtures("storage", "terminal")
+def test_on_a_terminal_the_lag_of_a_topic_includes_its_retries() -> None:
+    heading, _, orders, uploads, footer = read_lines("lag")
+    assert heading == "group state topic lag in retries behind"
+    assert orders.startswith("billing Empty orders 5 2 ")
+    assert uploads.startswith("billing Empty uploads.retry-1 1 - ")
+    assert footer == FOOTER
+
+
+@pytest.mark.usefixtures("storage", "terminal")
+def test_on_a_terminal_only_the_retry_topics_of_groups_are_folded() -> None:
+    assert read_lines("topic", "list")[2:] == [
+        "orders 1 billing",
+        "orders.deleted.retry-1 1 -",
+        "uploads.retry-1 1 -",
+        FOOTER,
+    ]
+
+
+@pytest.mark.usefixtures("storage", "terminal")
+@pytest.mark.parametrize("line", ["lag --no-fold", "lag --max 4", "topic list --no-fold", "topic list --sizes"])
+def test_some_flags_show_every_topic(line: str) -> None:
+    result = command(*line.split())
+    assert result.code == 0
+    assert "orders.billing.retry-2" in result.out
+    assert "folded" not in result.out
+
+
+@pytest.mark.usefixtures("storage", "terminal")
+def test_json_is_never_folded() -> None:
+    assert [row["topic"] for row in as_json("topic", "list")] == sorted(TOPICS)
+    assert [row["lag"] for row in as_json("lag")] == [3, 2, 1, 0]
+    refusal = command("lag", "--fold", "--format", "json")
+    assert refusal.code == 2
+    assert "fix: leave out --fold" in refusal.err
+
+
+@pytest.mark.usefixtures("storage")
+@pytest.mark.parametrize("line", ["lag", "topic list"])
+def test_a_pipe_is_folded_only_on_request(line: str) -> None:
+    assert "orders.billing.retry-2" in command(*line.split()).out
+    assert read_lines(*line.split(), "--fold")[-1] == FOOTER
