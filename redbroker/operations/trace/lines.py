@@ -1,0 +1,91 @@
+"""The time line of a trace: its lines, and what became of each record in each group."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from redbroker.base.types import format_record_position
+
+if TYPE_CHECKING:
+    from redbroker.wire.records import Record
+
+State = Literal[
+    "done", "waiting", "running", "delayed", "retrying", "dead", "resent", "dismissed", "cancelled", "unknown"
+]
+"""What became of a record in one group.
+
+    done       the group has passed the record, and no retry or open dead letter of it is stored
+    waiting    the group has not finished it. A consumer group may be handling it, because it only stores commits
+    running    a member of a queue or share group has locked it
+    delayed    it is a job that is not due yet
+    retrying   an attempt has failed, and another one follows
+    dead       its last attempt has failed
+    resent     its dead letter was resent, and the copy was not found: it is corrected, or newer than the search
+    dismissed  its dead letter was dismissed
+    cancelled  it is a job that was cancelled
+    unknown    the group has passed it, but it may have failed. `Outcome.detail` says why that is not known
+"""
+
+
+class RecordPosition(NamedTuple):
+    """Where a record is stored. A job that waits beside the log has the offset -1."""
+
+    topic: str
+    partition: int
+    offset: int
+
+    def __str__(self) -> str:
+        return format_record_position(self.topic, self.partition, self.offset)
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """What became of a record in one group, queue or stream application. Its strings come from users."""
+
+    group: str
+    state: State
+    attempts: int = 0
+    """The failed attempts since the record was last sent or resent. For a job that runs, also the current one."""
+    error: str = ""
+    """The class and message of the last known failure."""
+    due_ms: int | None = None
+    """When the next attempt is due, if it is delayed or retrying."""
+    retry: RecordPosition | None = None
+    """The copy that waits in a retry topic."""
+    dead_letter: RecordPosition | None = None
+    """The open dead letter, or else the newest closed one. Offer repairs for it if the state is "dead"."""
+    detail: str = ""
+    """A sentence that explains the state, or nothing."""
+    can_rerun: bool = False
+    """Whether it is a consumer group that has passed the record, so that running it again makes sense."""
+
+
+@dataclass(frozen=True, slots=True)
+class Line:
+    """One record or job of a trace. Its retries, dead letters and resent copies are folded into `outcomes`."""
+
+    position: RecordPosition
+    """Where `record` is. Link to this. It is a copy if the original is deleted, hidden or not found yet."""
+    record: Record
+    origin: RecordPosition
+    """Where the record was first stored. Usually, that is `position`."""
+    timestamp_ms: int
+    """The timestamp of the original."""
+    outcomes: tuple[Outcome, ...] = ()
+    """One for each group that reads the topic or has failed on the record, sorted by group."""
+    queue: str = ""
+    """The name of its queue, if it is a job."""
+    job_id: str = ""
+    """The name of the job for `redbroker queue cancel` and `run`."""
+    function: str = ""
+    """The function that the job calls, if its queue has functions."""
+
+
+@dataclass(frozen=True, slots=True)
+class Timeline:
+    """The lines of a trace, the oldest first."""
+
+    lines: list[Line] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    """Sentences about what these lines may lack. Always show them."""
