@@ -1,0 +1,170 @@
+"""What a trace looks for, and whether a record has it."""
+
+from __future__ import annotations
+
+import json
+import re
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, NamedTuple
+from uuid import UUID
+
+from redbroker.base.errors import UsageError
+from redbroker.wire.record_set import to_varint
+from redbroker.wire.schema_ids import prepend_header_id, read_id_prefix
+
+if TYPE_CHECKING:
+    from redbroker.wire.records import Record
+
+VALUE_CHARS_MAX = 1_000
+OWN_HEADER_PREFIXES = ("redbroker-", "rb-", "__")
+"""Headers with attempts, offsets and schema ids, whose numbers would be mistaken for the number of an order."""
+TRACE_HEADER = "traceparent"
+WORD_BYTE = rb"[0-9A-Za-z_\x80-\xff-]"
+"""With the hyphen, because otherwise 1042 would be found in many UUIDs."""
+INTEGER = re.compile(r"0|-?[1-9][0-9]{0,18}")
+UUID_CHARS = 36
+
+
+@dataclass(frozen=True)
+class Query:
+    """Asks for the records that have `value` as their key or in a header; with `in_values`, also in their value.
+
+    Raises `UsageError` if `value` is empty, too long, or no valid text.
+    """
+
+    value: str
+    in_values: bool = False
+
+    def __post_init__(self) -> None:
+        if not self.value:
+            raise UsageError("There is nothing to trace; fix: enter a key, such as the number of an order.")
+        if len(self.value) > VALUE_CHARS_MAX:
+            raise UsageError(f"A trace looks for at most {VALUE_CHARS_MAX:,} characters; fix: use a shorter id.")
+        try:
+            self.value.encode(errors="surrogateescape")
+        except UnicodeEncodeError:
+            raise UsageError("The value to trace has half of a character; fix: enter it again.") from None
+
+
+class FoundRecord(NamedTuple):
+    """A record that a trace has found. `matched_in` is `key`, `header NAME` or `value`: the first that applies."""
+
+    topic: str
+    partition: int
+    record: Record
+    matched_in: str
+
+
+class Matcher:
+    """Decides which records a query asks for.
+
+    `needles` are a fast filter: the bytes of each matching record contain at least one of them. `likely_keys` are the
+    bytes as which most producers store the value as a key.
+    """
+
+    def __init__(self, query: Query) -> None:
+        self._in_values = query.in_values
+        # A shell passes bytes that are no UTF-8 as surrogates.
+        self._text = query.value.encode(errors="surrogateescape")
+        json_strings = _encode_as_json(query.value)
+        spellings = {self._text, *(string[1:-1] for string in json_strings)}
+        binary_ids = _encode_as_binary(query.value)
+        avro_numbers = {to_varint(number) for number in _parse_int64(query.value)}
+        avro_string = to_varint(len(self._text)) + self._text
+        protobuf_string = _encode_unsigned(len(self._text)) + self._text
+
+        self.likely_keys = {self._text}
+        if len(query.value) == UUID_CHARS:
+            self.likely_keys.add(b'"%s"' % self._text)  # the SDK stores a `UUID` as JSON
+        self._keys = {self._text, *json_strings, *binary_ids}
+        self.needles = _drop_redundant(spellings | binary_ids | avro_numbers)
+        self._schema_keys = {self._text, *json_strings, avro_string, *avro_numbers}
+        self._protobuf_key_end = b"\x0a" + protobuf_string  # 0x0a begins field 1, if it is a string
+        self._schema_strings = (avro_string, protobuf_string)
+        words = [
+            b"%s(?<!%s%s)(?!%s)" % (escaped, WORD_BYTE, escaped, WORD_BYTE) for escaped in map(re.escape, spellings)
+        ]
+        # The check of the byte before a word comes after the word, because `re` is fast only if a literal comes first.
+        self._find_word = re.compile(b"|".join(words)).search
+
+    def locate(self, record: Record) -> str | None:
+        """Return where a record has the value: `key`, `header NAME` or `value`. Return None if it does not."""
+        if record.key in self._keys or self._is_schema_key(_strip_schema_id(record, "key")):
+            return "key"
+        for name, data in record.headers:
+            if data and self._is_in_header(name, data):
+                return f"header {name}"
+        if self._in_values and record.value and self._is_in_value(record):
+            return "value"
+        return None
+
+    def _is_schema_key(self, data: bytes | None) -> bool:
+        """Return whether the bytes after a schema id are the value in Avro, JSON Schema or Protobuf."""
+        if data is None:
+            return False
+        first_message = b"\x00"  # Protobuf's bytes begin with the index of their message in the schema
+        return data in self._schema_keys or data == first_message + self._protobuf_key_end
+
+    def _is_in_header(self, name: str, data: bytes) -> bool:
+        """Return whether a header is the value or has it as a word, or is a `traceparent` with this trace id."""
+        if name == TRACE_HEADER and data.split(b"-")[1:2] == [self._text]:
+            return True
+        return bool(data in self._keys or self._find_word(data)) and not name.startswith(OWN_HEADER_PREFIXES)
+
+    def _is_in_value(self, record: Record) -> bool:
+        """Return whether the value of a record has the word, or has a schema and a field with exactly this string."""
+        if self._find_word(record.value or b""):
+            return True
+        # In Avro and Protobuf, the bytes around a string can look like letters.
+        data = _strip_schema_id(record, "value")
+        return data is not None and any(string in data for string in self._schema_strings)
+
+
+def _strip_schema_id(record: Record, part: str) -> bytes | None:
+    """Return the `part` "key" or "value" of a record without its schema id, or None if it has no schema."""
+    data = prepend_header_id(getattr(record, part), record.headers, part)
+    if not data:
+        return None
+    prefix = read_id_prefix(data)
+    return data[len(prefix) :] if prefix else None
+
+
+def _encode_as_json(value: str) -> set[bytes]:
+    """Return a string in JSON, with its quotes: as UTF-8, and with the escapes that Python's `json` writes."""
+    return {
+        json.dumps(value, ensure_ascii=False).encode(errors="surrogateescape"),
+        json.dumps(value, ensure_ascii=True).encode(),
+    }
+
+
+def _encode_as_binary(value: str) -> set[bytes]:
+    """Return a number as Java's serializers for Integer and Long write it, or a UUID as its 16 bytes."""
+    encodings = set()
+    for number in _parse_int64(value):
+        encodings.add(number.to_bytes(8, "big", signed=True))
+        with suppress(OverflowError):
+            encodings.add(number.to_bytes(4, "big", signed=True))
+    if len(value) == UUID_CHARS:
+        with suppress(ValueError):
+            encodings.add(UUID(value).bytes)
+    return encodings
+
+
+def _parse_int64(value: str) -> list[int]:
+    """Return a list with the number that a string is, or an empty one if it is no integer of 64 bits."""
+    if INTEGER.fullmatch(value) and -(1 << 63) <= int(value) < 1 << 63:
+        return [int(value)]
+    return []
+
+
+def _encode_unsigned(length: int) -> bytes:
+    """Return a length below 16,384 as a varint of Protobuf."""
+    if length < 0x80:
+        return bytes([length])
+    return bytes([length & 0x7F | 0x80, length >> 7])
+
+
+def _drop_redundant(needles: set[bytes]) -> tuple[bytes, ...]:
+    """Return the needles that contain no other one. Each needle costs a pass over all bytes."""
+    return tuple(needle for needle in sorted(needles) if not any(other in needle for other in needles - {needle}))
