@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from jinja2 import Environment, FileSystemLoader, StrictUndefined
+from markupsafe import Markup
 from starlette.responses import HTMLResponse
 
 from redbroker.admin.reports.queue_limits import describe_differences, describe_waits
@@ -22,6 +24,8 @@ if TYPE_CHECKING:
     from starlette.requests import Request
 
 
+UNBROKEN_NAME_LENGTH = 20
+"""Names up to this length fit into a column of a table, also on a phone."""
 HERE = Path(__file__).parent
 TEMPLATES = Environment(
     loader=FileSystemLoader(HERE / "templates"),
@@ -50,6 +54,12 @@ def format_time(time_ms: int | None) -> str:
         return str(time_ms)
 
 
+def mark_line_breaks(name: str) -> Markup:
+    """Escape a name, and let the browser break a long one after `.` and `_`, where it would see only one word."""
+    words = re.split(r"(?<=[._])", name) if len(name) > UNBROKEN_NAME_LENGTH else [name]
+    return Markup("<wbr>").join(words)
+
+
 TEMPLATES.globals["static"] = build_static_url
 TEMPLATES.globals["Permission"] = Permission
 TEMPLATES.globals["summarize_topic"] = summarize_topic
@@ -59,6 +69,7 @@ TEMPLATES.filters.update(
     counted=format_count,
     number=format_number,
     clock=format_time,
+    breakable=mark_line_breaks,
     describe_differences=describe_differences,
     describe_waits=describe_waits,
 )

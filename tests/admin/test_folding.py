@@ -13,7 +13,7 @@ from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_t
 
 GROUPS = ("billing", "shop.mails", "<b>é", "g" * 240)
 TOPICS = ("orders", "orders.eu", "t" * 240)
-OWN_TOPICS = ("uploads.retry-1", "orders.retry-1", "orders.nobody.retry-1", "orders.billing.retry-x")
+OWN_TOPICS = ("uploads.retry-1", "orders.retry-1", "orders.deleted.retry-1", "orders.billing.retry-x")
 
 
 def build_row(group: str, topic: str | None, lag: int) -> LagRow:

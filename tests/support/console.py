@@ -69,7 +69,7 @@ class Site:
         """Return a page without its tags, with single spaces."""
         response = self.get(path)
         assert response.status_code == status, response.text
-        return " ".join(re.sub(r"<[^>]+>", " ", response.text).split())
+        return " ".join(re.sub(r"<[^>]+>", " ", response.text.replace("<wbr>", "")).split())
 
     def run(self, work: Callable[[Connection], Awaitable[T]]) -> T:
         """Use the same storage with the SDK.
