@@ -14,6 +14,7 @@ the state of its attempts:
     redbroker-origin            topic/partition/offset/timestamp in ms of the original record
     redbroker-cause             class and message of the exception
     redbroker-traceback         end of the traceback; in dead letters only
+    redbroker-rerun             a user has sent the record to this group again, so it has had no attempt yet
 
 With `keep_order`, a failed record gets the same headers, but waits in memory: see `handlers/ordered_executor.py`.
 """
@@ -36,6 +37,7 @@ __all__ = [
     "RetriedRecord",
     "Retry",
     "build_failure_headers",
+    "build_rerun_headers",
     "check_job_retry",
     "find_earlier_attempts",
     "format_origin",
@@ -207,7 +209,7 @@ def parse_history(record: ConsumerRecord) -> History:
         if len(numbers) == 3 and all(word.isascii() and word.isdigit() for word in numbers):
             partition, offset, timestamp_ms = (_parse_number(word.encode()) for word in numbers)
             return History(
-                attempts=attempts,
+                attempts=0 if HEADER_PREFIX + "rerun" in headers else attempts,
                 due_ms=_parse_number(headers.get(HEADER_PREFIX + "due-ms")),
                 topic=topic,
                 partition=partition,
@@ -268,6 +270,19 @@ def build_failure_headers(
     for name, value in failure_headers.items():
         headers.append((HEADER_PREFIX + name, value.encode(errors="replace")))
     return headers
+
+
+def build_rerun_headers(headers: Headers, origin: History, group: str, now_ms: int) -> list[tuple[str, bytes | None]]:
+    """Return the headers of a record that runs again for one group: its own ones, and those of a retry that is due."""
+    rerun_headers = {
+        "rerun": "true",
+        "attempt": "1",  # for services of 0.8, which do not know `rerun`: with 0, they would ignore the origin
+        "group": group,
+        "origin": format_origin(origin),
+        "due-ms": str(now_ms),
+    }
+    own_headers = [(name, value) for name, value in headers if not name.startswith(HEADER_PREFIX)]
+    return [*own_headers, *((HEADER_PREFIX + name, value.encode()) for name, value in rerun_headers.items())]
 
 
 def _parse_number(word: bytes | None) -> int:

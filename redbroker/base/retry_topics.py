@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Container
+from collections.abc import Collection, Container
 
 SIMPLE_GROUP = re.compile(r"[A-Za-z0-9-]+")
 """Group names that can be part of a topic name. Without `.` and `_`, because in Kafka `a.b` and `a_b` collide."""
@@ -38,6 +38,19 @@ def format_group_retry_topic(topic: str, group: str, attempt: int) -> str:
     a topic with this name exists, all members of the group use it instead of `topic.group.retry-N`.
     """
     return f"{_make_group_first_stem(topic, group)}.retry-{attempt}"
+
+
+def list_rerun_topics(topic: str, group: str, existing: Collection[str]) -> list[str]:
+    """Return the possible names of the retry topic for attempt 0, which has the records that a user runs again.
+
+    The preferred name is first. If a retry topic of the group begins with the group, only that form is possible: its
+    service may not read the usual one.
+    """
+    group_first_name = format_group_retry_topic(topic, group, attempt=0)
+    group_first_prefix = group_first_name.removesuffix("0")
+    if any(name.startswith(group_first_prefix) for name in existing):
+        return [group_first_name]
+    return [choose_retry_topic(topic, group, attempt=0), group_first_name]
 
 
 def build_retry_pattern(topic: str, group: str) -> str:

@@ -16,7 +16,7 @@ import typer
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.moments import format_time
 from redbroker.base.errors import UsageError
-from redbroker.base.logs import report_error, to_string_or_base64
+from redbroker.base.logs import escape_controls, report_error, to_string_or_base64
 from redbroker.base.text_files import to_utf8
 from redbroker.base.types import format_record_position
 from redbroker.base.units import format_count
@@ -32,6 +32,7 @@ from redbroker.cli.shared import (
     YesOption,
     add_storage_name,
     confirm,
+    print_note,
     run_with_cluster,
 )
 from redbroker.operations.wording import format_duration
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
     from redbroker.operations.dead_letters.letters import DeadLetter
     from redbroker.operations.dead_letters.resending import ResendOutcome, Selection
     from redbroker.operations.dead_letters.senders import Sender
+    from redbroker.operations.dead_letters.targets import ResendPreview
     from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
 
@@ -244,6 +246,10 @@ def resend(
     resend_all: Annotated[
         bool, typer.Option("--all", "-a", help="All dead letters that were not sent before.")
     ] = False,
+    only_failed_group: Annotated[
+        bool,
+        typer.Option("--only-failed-group", help="Send each one only to the group that failed on it."),
+    ] = False,
     value: Annotated[
         Path | None,
         typer.Option(
@@ -264,7 +270,8 @@ def resend(
 
     The headers of a dead letter name its topic. The question and --dry-run show these topics.
     The records get a new timestamp, and their key selects the partition.
-    Every group that reads the topic receives them, not only the one that failed.
+    With --only-failed-group, a record goes to a retry topic of its group, and no other group sees it.
+    Without it, every group that reads the topic receives the record: once, also if several groups failed on it.
     The dead-letter topic keeps them, marked as resent.
     Ctrl-C stops after the dead letters that are being sent. If the process is killed,
     the next --all may send up to 100 dead letters twice.
@@ -282,7 +289,12 @@ def resend(
     from redbroker.operations.dead_letters.resending import Selection
 
     # Dead letters that the user names are sent even if they were resent before.
-    selection = Selection(frozenset(chosen_positions), again=bool(chosen_positions), corrected=corrected)
+    selection = Selection(
+        frozenset(chosen_positions),
+        again=bool(chosen_positions),
+        corrected=corrected,
+        only_failed_group=only_failed_group,
+    )
     confirm_and_resend(settings, name, selection, output=output, yes=yes, dry_run=dry_run)
 
 
@@ -303,29 +315,30 @@ def confirm_and_resend(
     """
     from redbroker.operations.dead_letters.letters import count_dead_letters
     from redbroker.operations.dead_letters.resending import resend
-    from redbroker.operations.dead_letters.targets import count_targets, explain_not_shown
+    from redbroker.operations.dead_letters.targets import ResendPreview, explain_not_shown, preview_resend
 
     has_preview = dry_run or not yes
 
-    async def count_selected(cluster: Cluster) -> tuple[int, Counter[str]]:
-        """Return the number of selected records. For a preview, also read them, and count them by their target."""
+    async def count_selected(cluster: Cluster) -> tuple[int, ResendPreview]:
+        """Return the number of selected dead letters. For a preview, also read them, and find their targets."""
         topic = await find_topic(cluster, name)
-        targets = await count_targets(cluster, topic, selection) if has_preview else Counter[str]()
+        preview = await preview_resend(cluster, topic, selection) if has_preview else ResendPreview()
         if selection.positions:
-            return len(selection.positions), targets
+            return len(selection.positions), preview
         waiting_count, _ = await count_dead_letters(cluster, topic)
-        return waiting_count, targets
+        return waiting_count, preview
 
-    count, targets = run_with_cluster(settings, count_selected)
-    refused = Counter({target: number for target, number in targets.items() if refusal(target)})
-    accepted = targets - refused
-    count -= refused.total()
-    sentence = f"resend {format_count(count, 'record')} of {name}"
-    if accepted:
-        sentence += ": " + ", ".join(f"{number:,} to {target}" for target, number in accepted.items())
-    if refused:
-        sentence += "; leave " + ", ".join(f"{number:,} for {target}" for target, number in refused.items())
-    details = {"topic": name, "records": count, "targets": accepted, "refused_targets": refused}
+    count, preview = run_with_cluster(settings, count_selected)
+    refused = Counter({target: number for target, number in preview.targets.items() if refusal(target)})
+    accepted = preview.targets - refused
+    count -= refused.total() + preview.unroutable.total()
+    record_count = accepted.total() if preview.merged_count else count
+    sentence = _describe_resend(name, record_count, preview, refused)
+    details = {"topic": name, "records": record_count, "targets": accepted, "refused_targets": refused}
+    for reason, number in preview.unroutable.items():
+        print_note(escape_controls(f"{format_count(number, 'record')} will not be sent: {reason}"))
+    for note in sorted(preview.notes):
+        print_note(escape_controls(note))
     if not confirm(sentence, yes=yes, dry_run=dry_run, output=output, details=details):
         return
 
@@ -339,19 +352,49 @@ def confirm_and_resend(
             with show_progress(f"resend {name}", total=count) as advance:
                 return await resend(sender, selection, advance, refusal=explain_refusal)
 
-    _report_outcome(name, run(resend_selected()), output)
+    outcome = run(resend_selected())
+    for note in sorted(outcome.notes - preview.notes):
+        print_note(escape_controls(note))
+    _report_outcome(name, outcome, output)
+
+
+def _describe_resend(topic_name: str, record_count: int, preview: ResendPreview, refused: Counter[str]) -> str:
+    """Return the sentence that a user confirms. `refused` are those targets of the preview that get nothing."""
+    sentence = f"resend {format_count(record_count, 'record')} of {topic_name}"
+    destinations = []
+    for target, count in (preview.targets - refused).items():
+        destination = f"the group {preview.groups[target]} ({target})" if target in preview.groups else target
+        destinations.append(f"{count:,} to {destination}")
+    if destinations:
+        sentence += ": " + ", ".join(destinations)
+    sentence += _describe_merged(preview.merged_count)
+    if refused:
+        sentence += "; leave " + ", ".join(f"{count:,} for {target}" for target, count in refused.items())
+    return sentence
+
+
+def _describe_merged(count: int) -> str:
+    return f"; this also covers {format_count(count, 'other dead letter')} of the same records" if count else ""
 
 
 def _report_outcome(topic_name: str, outcome: ResendOutcome, output: Format) -> None:
     """Print what was resent. If a dead letter was skipped or is missing, print that, too, and exit with code 1."""
     missing = [f"{partition}:{offset}" for partition, offset in outcome.missing]
     if output is Format.JSON:
-        print_json({"topic": topic_name, "sent": outcome.sent, "left": outcome.skipped, "missing": missing})
+        result: dict[str, object] = {
+            "topic": topic_name,
+            "sent": outcome.sent,
+            "left": outcome.skipped,
+            "missing": missing,
+        }
+        if outcome.merged_count:
+            result["merged"] = outcome.merged_count
+        print_json(result)
     else:
         sentence = f"resent {format_count(outcome.sent.total(), 'record')}"
         if outcome.sent:
             sentence += ": " + ", ".join(f"{count:,} to {topic}" for topic, count in outcome.sent.items())
-        print(sentence)
+        print(sentence + _describe_merged(outcome.merged_count))
     problems = [f"{format_count(count, 'record')} not sent: {reason}" for reason, count in outcome.skipped.items()]
     problems += [f"{topic_name} has no dead letter {position}" for position in missing]
     for problem in problems:

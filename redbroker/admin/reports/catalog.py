@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.lag import LagRow
     from redbroker.admin.reports.memory import MemoryReport
     from redbroker.admin.reports.queues import JobPage, QueueRow, QueueSnapshot
+    from redbroker.admin.reports.reruns import RerunTopics
     from redbroker.admin.reports.topics import BoundsErrorRow, BoundsRow, PartitionState, TopicConfigs, TopicReader
     from redbroker.admin.reports.transactions import AbortableTransaction, TransactionRow, TransactionSnapshot
     from redbroker.admin.reports.work import WorkRow
@@ -51,6 +52,8 @@ GROUP_LAG: Report[list[LagRow] | None] = Report("group.lag")
 GROUP_OFFSETS: Report[GroupOffsets | None] = Report("group.offsets")
 GROUP_REQUIRE_EMPTY: Report[None] = Report("group.require_empty")
 """Only a check: loading it raises NON_EMPTY_GROUP if the group has members."""
+GROUP_RERUN_TOPICS: Report[RerunTopics] = Report("group.rerun_topics")
+"""The topics through which a record reaches only this group. It needs the option `topic`."""
 GROUP_SNAPSHOT: Report[GroupSnapshot | None] = Report("group.snapshot")
 ALL_GROUPS_LAG: Report[list[LagRow]] = Report("groups.lag")
 

@@ -5,7 +5,18 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.admin.reports import ReportRequest, catalog, groups, lag, memory, queues, topics, transactions, work
+from redbroker.admin.reports import (
+    ReportRequest,
+    catalog,
+    groups,
+    lag,
+    memory,
+    queues,
+    reruns,
+    topics,
+    transactions,
+    work,
+)
 from redbroker.admin.reports.catalog import Report, Result
 
 if TYPE_CHECKING:
@@ -35,6 +46,7 @@ REPORTS: Mapping[str, Builder[object]] = dict(
         _bind(catalog.GROUP_LAG, lag.load_group_lag),
         _bind(catalog.GROUP_OFFSETS, groups.load_offsets),
         _bind(catalog.GROUP_REQUIRE_EMPTY, groups.require_no_members),
+        _bind(catalog.GROUP_RERUN_TOPICS, reruns.load_rerun_topics),
         _bind(catalog.GROUP_SNAPSHOT, groups.load_snapshot),
         _bind(catalog.ALL_GROUPS_LAG, lag.load_all_lags),
         _bind(catalog.QUEUE_SNAPSHOT, queues.load_snapshot),

@@ -3,6 +3,9 @@
 A dead letter is sent with its own key, value and headers, without the headers of its failure. Unless it is corrected,
 one more header names its original: see `base/resent_header.py`.
 
+With `only_failed_group`, it goes to a retry topic of its group instead: see `reruns.py`. Either way, a record is sent
+once for all dead letters that it repairs: see `siblings.py`.
+
 Which ones were sent is stored after each chunk, so a killed process repeats at most one chunk. Only one process at a
 time resends the dead letters of a topic, so that two of them never send the same one.
 
@@ -17,13 +20,14 @@ from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.app.retries import format_origin
 from redbroker.base.background import await_shielded
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.base.resent_header import build_resent_headers, remove_resent_header
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
+from redbroker.base.types import split_into_chunks
 from redbroker.base.units import format_count
 from redbroker.client.errors import BrokenBatchError
 from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges
@@ -36,6 +40,8 @@ from redbroker.operations.dead_letters.letters import (
     read_dead_letters,
     resolve_span,
 )
+from redbroker.operations.dead_letters.reruns import Route, Routes, append_rerun, create_rerun_topic
+from redbroker.operations.dead_letters.siblings import Position, Siblings
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -44,6 +50,8 @@ if TYPE_CHECKING:
 
 CHUNK_SIZE = 100
 """Dead letters per chunk. As many may be sent twice if the process is killed."""
+MARKED_AT_ONCE = 1_000
+"""The most dead letters that a worker marks in one request."""
 
 
 class BusyError(UsageError):
@@ -62,6 +70,8 @@ class Selection:
     """If not empty, only those for which `generalize_cause` returns this."""
     corrected: bytes | None = None
     """A value that replaces theirs."""
+    only_failed_group: bool = False
+    """Send each one only to the group that has failed on it, and not to its topic."""
 
     def includes(self, dead_letter: DeadLetter) -> bool:
         """Return whether a dead letter has one of the positions, and the cause. It may have been sent before."""
@@ -79,9 +89,27 @@ class ResendOutcome:
     next_offsets: dict[int, int]
     """Where the rest begins in each partition, if the time was over before the end."""
     sent: Counter[str] = field(default_factory=Counter)
-    """The number of sent dead letters by their destination topic."""
+    """The number of sent records by their destination topic."""
     skipped: Counter[str] = field(default_factory=Counter)
     """The number of selected dead letters that were not sent, by the reason."""
+    merged_count: int = 0
+    """The number of further dead letters that are marked as resent, because a record that was sent repairs them."""
+    notes: set[str] = field(default_factory=set)
+    """Sentences that the user must see, for example that records wait for a service."""
+
+
+class _Copy(NamedTuple):
+    """A record that is about to be sent."""
+
+    dead_letter: DeadLetter
+    siblings: list[Position]
+    """The other dead letters that it repairs."""
+    route: Route | None
+    """How it reaches only its group. None if it is appended to its original topic."""
+
+    @property
+    def target(self) -> str:
+        return self.route.topic if self.route else self.dead_letter.history.topic
 
 
 async def resend(
@@ -102,7 +130,6 @@ async def resend(
     """
     cluster = sender.cluster
     topic = sender.topic
-    deadline_s = asyncio.get_running_loop().time() + seconds_max
     async with (
         _hold_lease(sender),
         sender.producer,
@@ -110,15 +137,10 @@ async def resend(
     ):
         resent_offsets = await load_resent_offsets(cluster, topic)
         starts, ends = span or await resolve_span(cluster, topic, selection.positions)
-        # For the whole topic, `starts` are the log start offsets. Earlier records are deleted, so there is no need to
-        # remember that they were resent.
-        if not span and not selection.positions:
-            for partition, start in starts.items():
-                resent_offsets[partition].drop_before(start)
         outcome = ResendOutcome(missing=set(selection.positions), next_offsets=dict(starts))
         run = _ResendRun(sender, selection, resent_offsets, outcome, advance=advance, refusal=refusal)
         try:
-            await run.send_span(starts, ends, deadline_s)
+            await run.send_span(starts, ends, seconds_max)
         except KafkaError as error:
             note = f"{format_count(outcome.sent.total(), 'dead letter')} resent. To continue, repeat this."
             if run.chunk:
@@ -127,7 +149,8 @@ async def resend(
             raise
         finally:
             if outcome.sent:
-                audit_fields.update(letters=str(outcome.sent.total()), to=", ".join(outcome.sent))
+                marked_count = outcome.sent.total() + outcome.merged_count
+                audit_fields.update(letters=str(marked_count), to=", ".join(outcome.sent))
         if not outcome.sent:
             audit_fields.clear()  # nothing has changed, so write no audit line
     return outcome
@@ -152,16 +175,25 @@ class _ResendRun:
         self._outcome = outcome
         self._on_chunk_done = advance
         self._explain_refusal = refusal
-        self.chunk: list[DeadLetter] = []
-        """The dead letters that are sent next, or right now."""
+        self._routes = Routes(sender.cluster)
+        self._siblings = Siblings(only_failed_group=selection.only_failed_group)
+        self._merged_positions: set[Position] = set()
+        self.chunk: list[_Copy] = []
+        """The records that are sent next, or right now."""
 
-    async def send_span(self, starts: dict[int, int], ends: dict[int, int], deadline_s: float) -> None:
+    async def send_span(self, starts: dict[int, int], ends: dict[int, int], seconds_max: float) -> None:
         """Read the dead letters between these offsets, and send the selected ones in chunks.
 
-        Stop when the clock of the event loop has passed `deadline_s`. But always examine at least `CHUNK_SIZE` dead
+        Stop after sending for `seconds_max`. But always examine at least `CHUNK_SIZE` dead
         letters, so that even a slow call makes progress.
         """
         now_s = asyncio.get_running_loop().time
+        await self._siblings.load(
+            self._sender.cluster, self._sender.topic, self._resent_offsets, included=self._selection.positions
+        )
+        if self._siblings.note:
+            self._outcome.notes.add(self._siblings.note)
+        deadline_s = now_s() + seconds_max
         examined_count = 0
         span = (dict(starts), dict(ends))  # copies, because `read_dead_letters` changes its dicts
         async for dead_letter in read_dead_letters(self._sender.cluster, self._sender.topic, span):
@@ -188,6 +220,8 @@ class _ResendRun:
         if selection.positions and position not in selection.positions:
             return False
         self._outcome.missing.discard(position)
+        if position in self._merged_positions:
+            return False
         was_resent = dead_letter.record.offset in self._resent_offsets[dead_letter.partition]
         if was_resent and not selection.again:
             if selection.positions:
@@ -197,21 +231,28 @@ class _ResendRun:
 
     async def _add_to_chunk(self, dead_letter: DeadLetter) -> None:
         """Add a dead letter to the chunk, with the corrected value if there is one, or count why it cannot be sent."""
-        corrected = self._selection.corrected
-        if corrected is None:
-            dead_letter = _extract_failed_part(dead_letter)
-        reason = await _find_obstacle(
-            self._sender.cluster, dead_letter, self._explain_refusal, ignores_kept_header=self._selection.again
-        )
+        selection = self._selection
+        cluster = self._sender.cluster
+        part = _extract_failed_part(dead_letter) if selection.corrected is None else dead_letter
+        copy = _Copy(part._replace(record=_build_copy(part, selection.corrected)), siblings=[], route=None)
+        reason = _find_obstacle(part, ignores_kept_header=selection.again)
+        if not reason and selection.only_failed_group:
+            route = await self._routes.find(dead_letter.history.group, dead_letter.history.topic)
+            reason = explain_no_route(route)
+            if route.topic != route.source:  # only its queue reads the topic of a job
+                copy = copy._replace(route=route)
+        reason = reason or self._explain_refusal(copy.target) or await _prepare_target(cluster, copy)
         if reason:
             self._outcome.skipped[reason] += 1
             return
-        self.chunk.append(dead_letter._replace(record=_build_copy(dead_letter, corrected)))
+        siblings = self._siblings.take(dead_letter)
+        self._merged_positions.update(siblings)
+        self.chunk.append(copy._replace(siblings=siblings))
 
     async def _flush_chunk(self) -> None:
         """Send the chunk, also if the task is cancelled meanwhile. Then report the progress, and begin a new chunk."""
         await _finish_despite_cancellation(self._send_chunk())
-        self._on_chunk_done(len(self.chunk))
+        self._on_chunk_done(sum(1 + len(copy.siblings) for copy in self.chunk))
         self.chunk.clear()
 
     async def _send_chunk(self) -> None:
@@ -220,10 +261,10 @@ class _ResendRun:
         A dead letter that its topic rejects is counted as skipped. A retriable error is raised, but only after the
         successful ones are stored as sent, so that a second attempt does not send them again.
         """
-        results = await asyncio.gather(*map(self._sender.send, self.chunk), return_exceptions=True)
+        results = await asyncio.gather(*map(self._send, self.chunk), return_exceptions=True)
         failures: list[KafkaError] = []
         sent_positions: list[tuple[int, int]] = []
-        for dead_letter, result in zip(self.chunk, results, strict=True):
+        for copy, result in zip(self.chunk, results, strict=True):
             if isinstance(result, KafkaError):
                 failures.append(result)
             elif isinstance(result, BaseException):
@@ -231,14 +272,33 @@ class _ResendRun:
             elif result:  # the reason why it was not sent
                 self._outcome.skipped[result] += 1
             else:
-                self._outcome.sent[dead_letter.history.topic] += 1
-                self._resent_offsets[dead_letter.partition].add(dead_letter.record.offset)
-                sent_positions.append((dead_letter.partition, dead_letter.record.offset))
-        await self._sender.mark_resent(sent_positions, self._resent_offsets)
+                self._outcome.sent[copy.target] += 1
+                self._outcome.merged_count += len(copy.siblings)
+                if copy.route and copy.route.note:
+                    self._outcome.notes.add(copy.route.note)
+                sent_positions += [(copy.dead_letter.partition, copy.dead_letter.record.offset), *copy.siblings]
+        for partition, offset in sent_positions:
+            self._resent_offsets[partition].add(offset)
+        for positions in split_into_chunks(sent_positions, MARKED_AT_ONCE):
+            await self._sender.mark_resent(positions)
         for failure in failures:
             if failure.retriable:
                 raise failure
             self._outcome.skipped[str(failure)] += 1
+
+    async def _send(self, copy: _Copy) -> str:
+        """Send one record. Return why it was not sent, or an empty string."""
+        if copy.route is None:
+            return await self._sender.send(copy.dead_letter)
+        await append_rerun(self._sender.producer, copy.route, copy.dead_letter.record, copy.dead_letter.history)
+        return ""
+
+
+def explain_no_route(route: Route) -> str:
+    """Return why a dead letter cannot go to only its group, with the way out. Empty if it can."""
+    if not route.refusal:
+        return ""
+    return f"{route.refusal}. To reach all groups of {route.source} instead, resend it to the topic"
 
 
 def _build_copy(dead_letter: DeadLetter, corrected: bytes | None) -> Record:
@@ -269,14 +329,11 @@ def _extract_failed_part(dead_letter: DeadLetter) -> DeadLetter:
     return DeadLetter(dead_letter.partition, record, history)
 
 
-async def _find_obstacle(
-    cluster: Cluster, dead_letter: DeadLetter, refusal: Callable[[str], str], *, ignores_kept_header: bool
-) -> str:
-    """Return why a dead letter cannot be sent to its original topic, or an empty string if it can.
+def _find_obstacle(dead_letter: DeadLetter, *, ignores_kept_header: bool) -> str:
+    """Return why a dead letter cannot be sent, or an empty string if it can.
 
     A dead letter can have a header (`KEPT_HEADER`) with a reason not to resend it. Set `ignores_kept_header` if a
-    person has asked for exactly this one anyway. `refusal` is called with the original topic, and returns why nothing
-    may be sent there, or an empty string.
+    person has asked for exactly this one anyway.
     """
     record = dead_letter.record
     origin = dead_letter.history.topic
@@ -293,16 +350,21 @@ async def _find_obstacle(
     if reason_to_keep and not ignores_kept_header:
         reason = bytes(reason_to_keep).decode(errors="replace")
         return f"{reason}. Fix: to send it anyway, name it in `redbroker dlq resend`"
-    if reason := refusal(origin):
-        return reason
+    return ""
+
+
+async def _prepare_target(cluster: Cluster, copy: _Copy) -> str:
+    """Look up the topic of a copy, and create it if it is for reruns. Return why it cannot be used, or ""."""
     try:
-        topic = await cluster.find_topic(origin)
+        if copy.route:
+            await create_rerun_topic(cluster, copy.route)
+        topic = await cluster.find_topic(copy.target)
     except KafkaError as error:
-        if error.code is not ErrorCode.TOPIC_AUTHORIZATION_FAILED:
+        if error.code not in (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.POLICY_VIOLATION):
             raise
         return str(error)
     # Sending to a missing topic would create it, which is not wanted here.
-    return "" if topic else f"there is no topic {origin}"
+    return "" if topic else f"there is no topic {copy.target}"
 
 
 async def _finish_despite_cancellation(work: Coroutine[Any, Any, None]) -> None:

@@ -20,7 +20,7 @@ from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.client.producer.producer import Producer
 from redbroker.engine.interface import require_redis
 from redbroker.engine.log.dead_letter_marks import store_marks
-from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges, take_resend_lease
+from redbroker.engine.log.offset_ranges import LEASE_MS, take_resend_lease
 from redbroker.engine.metadata.configs import queue_of
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.jobs.origin import Origin
@@ -66,11 +66,8 @@ class Sender(Protocol):
         Return 0 on success. If another process has the lease, return the milliseconds until it expires.
         """
 
-    async def mark_resent(self, positions: Sequence[tuple[int, int]], resent_offsets: Sequence[OffsetRanges]) -> None:
-        """Store that the dead letters at these (partition, offset) were sent.
-
-        `resent_offsets` has all sent offsets of each partition, including these.
-        """
+    async def mark_resent(self, positions: Sequence[tuple[int, int]]) -> None:
+        """Store that the dead letters at these (partition, offset) were sent."""
 
     async def mark_dismissed(self, positions: Sequence[tuple[int, int]]) -> None:
         """Store that the dead letters at these (partition, offset) were dismissed."""
@@ -95,9 +92,8 @@ class RedisSender:
         duration_ms = 0 if release else LEASE_MS
         return await take_resend_lease(self._engine.storage, first_partition, self._lease_id, duration_ms)
 
-    async def mark_resent(self, positions: Sequence[tuple[int, int]], resent_offsets: Sequence[OffsetRanges]) -> None:
-        if positions:
-            await store_marks(self._engine, self.topic, positions, "resent")
+    async def mark_resent(self, positions: Sequence[tuple[int, int]]) -> None:
+        await store_marks(self._engine, self.topic, positions, "resent")
 
     async def mark_dismissed(self, positions: Sequence[tuple[int, int]]) -> None:
         await store_marks(self._engine, self.topic, positions, "dismissed")
@@ -182,10 +178,8 @@ class PortSender:
         """Take, renew or `release` the lease to resend. Return 0, or the milliseconds that another process has it."""
         return await self._request_marking("mark_resent", release=release)
 
-    async def mark_resent(self, positions: Sequence[tuple[int, int]], resent_offsets: Sequence[OffsetRanges]) -> None:
+    async def mark_resent(self, positions: Sequence[tuple[int, int]]) -> None:
         """Store that the dead letters at these (partition, offset) were sent. `UsageError` if the lease was lost."""
-        if not positions:
-            return
         structs = [{"partition": partition, "offset": offset} for partition, offset in positions]
         other_lease_ms = await self._request_marking("mark_resent", letters=structs)
         if other_lease_ms:

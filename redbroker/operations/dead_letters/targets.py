@@ -10,30 +10,67 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from redbroker.admin.queues import list_queue_names
 from redbroker.jobs.records import list_priority_topics
 from redbroker.operations.dead_letters.letters import load_resent_offsets, read_dead_letters, resolve_span
+from redbroker.operations.dead_letters.reruns import Routes
+from redbroker.operations.dead_letters.resending import Selection, explain_no_route
+from redbroker.operations.dead_letters.siblings import Position, Siblings
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.operations.dead_letters.resending import Selection
 
 
-async def count_targets(cluster: Cluster, topic: Topic, selection: Selection) -> Counter[str]:
-    """Read the selected dead letters of a topic, and return their number by the topic that they would be sent to."""
+@dataclass(slots=True)
+class ResendPreview:
+    """What `resend` would do with a selection."""
+
+    targets: Counter[str] = field(default_factory=Counter)
+    """The number of records by the topic that they would be sent to."""
+    groups: dict[str, str] = field(default_factory=dict)
+    """With `only_failed_group`, the group that reads each of these topics."""
+    unroutable: Counter[str] = field(default_factory=Counter)
+    """The number of dead letters that cannot go to only their group, by the reason."""
+    merged_count: int = 0
+    """The number of further dead letters that these records repair."""
+    notes: set[str] = field(default_factory=set)
+    """Sentences that the user must see before confirming."""
+
+
+async def preview_resend(cluster: Cluster, topic: Topic, selection: Selection) -> ResendPreview:
+    """Read the selected dead letters of a topic, and return where they would be sent. This changes nothing."""
     resent_offsets = await load_resent_offsets(cluster, topic)
+    siblings = Siblings(only_failed_group=selection.only_failed_group)
+    await siblings.load(cluster, topic, resent_offsets, included=selection.positions)
+    routes = Routes(cluster)
+    preview = ResendPreview()
+    merged_positions: set[Position] = set()
     span = await resolve_span(cluster, topic, selection.positions)
-    counts = Counter[str]()
     async for dead_letter in read_dead_letters(cluster, topic, span):
         was_resent = dead_letter.record.offset in resent_offsets[dead_letter.partition]
-        if selection.includes(dead_letter) and (selection.again or not was_resent):
-            # A corrected value replaces the whole record, and not only the part that has failed.
-            target = dead_letter.target if selection.corrected is None else dead_letter.history.topic
-            counts[target] += 1
-    return counts
+        is_selected = selection.includes(dead_letter) and (selection.again or not was_resent)
+        if not is_selected or (dead_letter.partition, dead_letter.record.offset) in merged_positions:
+            continue
+        # A corrected value replaces the whole record, and not only the part that has failed.
+        target = dead_letter.target if selection.corrected is None else dead_letter.history.topic
+        if selection.only_failed_group:
+            route = await routes.find(dead_letter.history.group, dead_letter.history.topic)
+            if route.refusal:
+                preview.unroutable[explain_no_route(route)] += 1
+                continue
+            target = route.topic
+            preview.groups[target] = route.group
+            preview.notes.add(route.note)
+        preview.targets[target] += 1
+        merged_positions.update(siblings.take(dead_letter))
+    preview.merged_count = len(merged_positions)
+    preview.notes.add(siblings.note)
+    preview.notes.discard("")
+    return preview
 
 
 async def list_redrive_targets(cluster: Cluster, queue: str) -> list[str]:

@@ -6,6 +6,7 @@ import asyncio
 import random
 from collections import Counter
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
@@ -40,7 +41,8 @@ def bury(storage: Server, *all_headers: dict[str, str]) -> None:
     async def send() -> None:
         async with Connection(storage.unix_url) as connection, Producer(connection) as producer:
             for headers in all_headers:
-                await producer.send("mails.dlq", b"job", headers={"redbroker-attempt": "1"} | headers, partition=0)
+                job = uuid4().bytes  # dead letters with the same origin and value would be those of one job
+                await producer.send("mails.dlq", job, headers={"redbroker-attempt": "1"} | headers, partition=0)
 
     asyncio.run(send())
 

@@ -1,0 +1,84 @@
+"""The report about how a record reaches one group alone: through which topic, or why there is none."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, TypedDict
+
+from redbroker.admin.reports.groups import is_application
+from redbroker.base.retry_topics import build_retry_pattern, list_rerun_topics
+from redbroker.jobs.records import list_priority_topics
+from redbroker.machines.consumer_group import ConsumerGroup
+from redbroker.security.acls import AclRules, unpack_acls
+from redbroker.security.permissions import Permission
+
+if TYPE_CHECKING:
+    from redbroker.admin.reports import ReportRequest
+    from redbroker.engine import Engine
+    from redbroker.machines.reconciliation import Member
+
+
+class RerunTopics(TypedDict):
+    """The topics in which a group, and no other, would read a record of one topic."""
+
+    topics: list[str]
+    """The preferred one is first. They may not exist yet. For a queue, it is the topic itself."""
+    has_members: bool
+    refusal: str
+    """Why `topics` is empty."""
+
+
+async def load_rerun_topics(engine: Engine, request: ReportRequest) -> RerunTopics:
+    """Return how a record of the topic in the option `topic` reaches only the requested group."""
+    name = request.name
+    topic = request.options.get("topic", "")
+    does_not_read = _refuse(f"the group {name} does not read {topic}. If its service is new, start it first")
+    if not request.sees_topic(topic):
+        return does_not_read
+    group = await engine.groups.get(name)
+    if engine.topics.configs.is_queue(name) and topic in list_priority_topics(name):
+        return {"topics": [topic], "has_members": bool(group and group.members), "refusal": ""}
+    if await is_application(engine, request):
+        return _refuse(f"{name} is a stream application, which reads no retry topics")
+    if group is None:
+        return _refuse(f"there is no group {name}. If its service is new, start it first")
+    no_subscription = _refuse(f"the group {name} reads no retry topics: only handlers of `subscribe` do")
+    if not isinstance(group, ConsumerGroup):
+        return no_subscription
+
+    topics = list_rerun_topics(topic, name, engine.topics.all())
+    readers = [member for member in group.members.values() if topic in group.subscribed_names(member)]
+    if not readers:
+        commits = await engine.offsets.fetch(name)
+        if not any(partition.topic == topic for partition in commits):
+            return does_not_read
+        return {"topics": topics, "has_members": False, "refusal": ""}
+    subscribers = [member for member in readers if member.pattern == build_retry_pattern(topic, name)]
+    if not subscribers:
+        return no_subscription
+    readable_topics = await _select_readable(engine, subscribers, topic, topics)
+    if not readable_topics:
+        fix = f"redbroker acl add USER -o read --topic {topics[0]}"
+        return _refuse(f"the login of the group {name} may not read {topics[0]}. An administrator can allow it: {fix}")
+    return {"topics": readable_topics, "has_members": True, "refusal": ""}
+
+
+def _refuse(reason: str) -> RerunTopics:
+    return {"topics": [], "has_members": False, "refusal": reason}
+
+
+async def _select_readable(engine: Engine, members: list[Member], source: str, topics: list[str]) -> list[str]:
+    """Return those of the topics that all these members may read. They subscribe to the topic `source`."""
+    logins = {(member.principal, member.client_host) for member in members if member.principal}
+    if not logins:
+        return topics
+    await engine.security.load()
+    rules = AclRules(open_by_default=engine.settings.allow_everyone_if_no_acl_found)
+    rules.change(removed=(), added=filter(None, unpack_acls(engine.security.acls).values()))
+    read = Permission.READ_TOPIC
+    for principal, host in logins:
+        names = [source, *topics]
+        allowed = {name for name in names if rules.allows(principal, host, read.operation, read.resource_type, name)}
+        # A command does not know the super users of the workers. But only they read a topic without an ACL for it.
+        if source in allowed and principal not in engine.settings.super_users:
+            topics = [name for name in topics if name in allowed]
+    return topics
