@@ -152,7 +152,7 @@ def show_dead_letter(
     """Show one dead letter: why it failed, where it came from, and the record itself."""
     from redbroker.operations.records.schema_values import SchemaValues
 
-    chosen_positions = [] if position is None else [_parse_position(position)]
+    chosen_positions = [] if position is None else [parse_position(position)]
     settings = load_cluster_settings(storage)
     schemas = SchemaValues(settings)
     schemas.import_formats()
@@ -216,11 +216,11 @@ def _decode_or_null(data: bytes | None) -> str:
     return "NULL" if data is None else bytes(data).decode(errors="replace")
 
 
-def _parse_position(word: str) -> tuple[int, int]:
-    """Parse the position of a dead letter as `list` shows it: `0:17` is partition 0, offset 17."""
+def parse_position(word: str, noun: str = "dead letter") -> tuple[int, int]:
+    """Parse a position as `list` shows it: `0:17` is partition 0, offset 17."""
     match = re.fullmatch(r"(\d{1,9}):(\d{1,18})", word)
     if not match:
-        raise UsageError(f"{word!r} is not a dead letter: use PARTITION:OFFSET, such as 0:17")
+        raise UsageError(f"{word!r} is not a {noun}: use PARTITION:OFFSET, such as 0:17")
     return int(match[1]), int(match[2])
 
 
@@ -276,7 +276,7 @@ def resend(
     Ctrl-C stops after the dead letters that are being sent. If the process is killed,
     the next --all may send up to 100 dead letters twice.
     """
-    chosen_positions = {_parse_position(position) for position in positions or ()}
+    chosen_positions = {parse_position(position) for position in positions or ()}
     if resend_all == bool(chosen_positions):  # both are given, or neither
         raise UsageError("name dead letters as PARTITION:OFFSET, or choose all with --all")
     if value is not None and len(chosen_positions) != 1:

@@ -159,6 +159,27 @@ def seek(
 
 
 @app.command()
+def rerun(
+    name: Name,
+    topic: Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=complete_topics)],
+    position: Annotated[str, typer.Argument(metavar="PARTITION:OFFSET")],
+    storage: StorageOption = None,
+    output: FormatOption = Format.TEXT,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Run one record again for one group. No other group sees it, and the group can keep running.
+
+    The record goes to a retry topic of the group, which only handlers of `subscribe` read.
+    A handler with an inbox skips a record that it has handled before.
+    For a dead letter, use `redbroker dlq resend --only-failed-group`, which also marks it as resent.
+    """
+    from redbroker.cli.rerun import confirm_and_rerun
+
+    confirm_and_rerun(load_cluster_settings(storage), name, topic, position, output=output, yes=yes, dry_run=dry_run)
+
+
+@app.command()
 def delete(
     groups: Annotated[list[str], typer.Argument(metavar="GROUP", autocompletion=complete_groups)],
     storage: StorageOption = None,

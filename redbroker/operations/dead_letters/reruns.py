@@ -10,6 +10,7 @@ import time
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
+from redbroker.admin.lookups import find_topic
 from redbroker.admin.remote.producer import PortProducer
 from redbroker.admin.remote.through_port import ThroughPort
 from redbroker.admin.reports import catalog
@@ -113,7 +114,7 @@ async def create_rerun_topic(cluster: Cluster, route: Route) -> None:
     """Create the topic of a route if it is missing, as an app creates its other retry topics."""
     if await cluster.find_topic(route.topic) is not None:
         return
-    source = cluster.get_topics()[route.source]
+    source = await find_topic(cluster, route.source)
     needs = FailureTopic([source], WORK_TOPIC_CONFIGS)
     configs = {**needs.configs, "max.message.bytes": max(needs.record_bytes, READABLE_BYTES)}
     if MIN_INSYNC in source.configs:

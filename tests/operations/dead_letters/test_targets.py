@@ -41,7 +41,7 @@ def bury(storage: Server, *all_headers: dict[str, str]) -> None:
     async def send() -> None:
         async with Connection(storage.unix_url) as connection, Producer(connection) as producer:
             for headers in all_headers:
-                job = uuid4().bytes  # dead letters with the same origin and value would be those of one job
+                job = uuid4().hex.encode()  # dead letters with the same origin and value would be those of one job
                 await producer.send("mails.dlq", job, headers={"redbroker-attempt": "1"} | headers, partition=0)
 
     asyncio.run(send())

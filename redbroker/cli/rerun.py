@@ -1,0 +1,51 @@
+"""Does the work of `redbroker group rerun`: asks, and sends one record to one group again."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from redbroker.admin.lookups import find_topic
+from redbroker.admin.over_redis import OverRedis
+from redbroker.base.logs import escape_controls
+from redbroker.cli.dlq import parse_position
+from redbroker.cli.output import print_result
+from redbroker.cli.running import build_connection, open_kafka_port, run
+from redbroker.cli.shared import Format, confirm, print_note, run_with_cluster
+from redbroker.engine.interface import require_redis
+from redbroker.operations.dead_letters.reruns import INBOX_NOTE, Rerun, plan_rerun, rerun
+
+if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
+    from redbroker.settings.config import Settings
+
+
+def confirm_and_rerun(
+    settings: Settings, group: str, topic_name: str, position: str, *, output: Format, yes: bool, dry_run: bool
+) -> None:
+    """Ask whether to run the record at `PARTITION:OFFSET` again for a group, send it, and print the result."""
+    partition, offset = parse_position(position, noun="record")
+
+    async def load_plan(cluster: Cluster) -> Rerun:
+        topic = await find_topic(cluster, topic_name)
+        return await plan_rerun(cluster, group, topic, partition, offset)
+
+    plan = run_with_cluster(settings, load_plan)
+    print_note(escape_controls(plan.route.note))
+    print_note(INBOX_NOTE)
+    target = plan.route.topic
+    details = {"group": group, "topic": topic_name, "partition": partition, "offset": offset, "target": target}
+    sentence = f"run {plan.position} again for the group {group} ({target})"
+    if not confirm(sentence, yes=yes, dry_run=dry_run, output=output, details=details):
+        return
+    run(_send(settings, plan))
+    print_result(output, escape_controls(f"sent {plan.position} to the group {group} ({target})"), details)
+
+
+async def _send(settings: Settings, plan: Rerun) -> None:
+    """Connect, and send the record: over Redis, or through the Kafka port."""
+    if settings.bootstrap_server is None:
+        async with build_connection(settings) as connection:
+            await rerun(OverRedis(require_redis(connection.engine)), connection, plan)
+    else:
+        async with open_kafka_port(settings) as port:
+            await rerun(port, None, plan)
