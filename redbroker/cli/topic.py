@@ -11,7 +11,7 @@ from redbroker.admin import topics as admin
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.positions import Position
 from redbroker.admin.reports import catalog
-from redbroker.base.errors import KafkaError, UsageError
+from redbroker.base.errors import KafkaError
 from redbroker.base.logs import escape_controls
 from redbroker.base.types import TopicPartition
 from redbroker.base.units import format_count
@@ -161,7 +161,7 @@ async def _fold_retry_topics(cluster: Cluster, rows: list[dict[str, Any]]) -> li
         return rows
     try:
         lag_rows = await cluster.load_report(catalog.ALL_GROUPS_LAG)
-    except (KafkaError, UsageError):
+    except KafkaError:
         return rows
     readers = [reader for reader in list_readers(lag_rows) if reader.topic in names]
     retry_topics = find_retry_topics(names, readers)

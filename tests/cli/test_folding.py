@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+from pathlib import Path
 
 import pytest
 
@@ -11,6 +12,7 @@ from redbroker import Connection
 from tests.support.command import _Stream, as_json, command
 from tests.support.retry_topics import TOPICS, fill_retry_topics
 from tests.support.servers import Server
+from tests.support.teams import running_teams
 
 FOOTER = "2 retry topics folded; --no-fold shows all topics"
 
@@ -79,3 +81,22 @@ def test_json_is_never_folded() -> None:
 def test_a_pipe_is_folded_only_on_request(line: str) -> None:
     assert "orders.billing.retry-2" in command(*line.split()).out
     assert read_lines(*line.split(), "--fold")[-1] == FOOTER
+
+
+def test_with_a_login_only_what_the_user_may_see_is_folded(tmp_path: Path) -> None:
+    async def fill(storage_url: str) -> None:
+        async with Connection(storage_url) as connection:
+            await fill_retry_topics(connection)
+
+    with running_teams(tmp_path) as teams:
+        asyncio.run(fill(teams.storage.url))
+        admin = teams.user("admin")
+        admin.out("acl add alice -o describe --topic orders --topic orders.billing.retry-2 --group billing")
+        admin.out("acl add bob -o describe --topic orders*")
+
+        lag = " ".join(teams.user("alice").out("lag --fold").split())
+        assert "billing Empty orders 3 0 " in lag
+        assert "1 retry topic folded" in lag
+        assert "1 retry topic folded" in teams.user("alice").out("topic list --fold")
+        # He may not know the group.
+        assert teams.user("bob").out("topic list --fold") == teams.user("bob").out("topic list")
