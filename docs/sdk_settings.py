@@ -7,7 +7,7 @@ import textwrap
 from collections.abc import Iterable
 from typing import Any
 
-from redbroker.app.config import AppConfig, StreamsConfig
+from redbroker.app.config import AppConfig, ServiceConfig, StreamsConfig
 from redbroker.client.config import STORAGE_SETTINGS, ClientConfig
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
@@ -15,9 +15,9 @@ from redbroker.settings.config import Settings
 from redbroker.settings.fields import find_time_unit
 
 STORAGE = [name for name in Settings.model_fields if name in STORAGE_SETTINGS]
-PRODUCER, CONSUMER, STREAMS = (
+PRODUCER, CONSUMER, STREAMS, SERVICE = (
     [name for name in model.model_fields if name not in ClientConfig.model_fields]
-    for model in (ProducerConfig, ConsumerConfig, StreamsConfig)
+    for model in (ProducerConfig, ConsumerConfig, StreamsConfig, ServiceConfig)
 )
 TAKEN_TOO = {"acks": "Literal['all'] | int"}
 """Types of the values that a setting accepts, if its field has another type."""
@@ -46,6 +46,11 @@ def page() -> str:
             "## Consumers",
             "",
             *table(ConsumerConfig, CONSUMER),
+            "## Services",
+            "",
+            "This is a setting of `RedBroker`: see [services.md](../guides/services.md#its-name).",
+            "",
+            *table(ServiceConfig, SERVICE),
             "## Streams",
             "",
             "These are settings of `RedBroker`: see [streams.md](../guides/streams.md).",
@@ -116,9 +121,10 @@ def module() -> str:
             *typed(
                 "SubscriptionSettings", "ClientSettings, Reading", "Settings of `topic.subscribe`.", ConsumerConfig, ()
             ),
+            *typed("Naming", "TypedDict", "Settings of an app as a whole.", ServiceConfig, SERVICE),
             *typed(
                 "AppSettings",
-                "ConnectionSettings, Sending, Reading",
+                "ConnectionSettings, Sending, Reading, Naming",
                 "Settings of `RedBroker`.",
                 StreamsConfig,
                 STREAMS,

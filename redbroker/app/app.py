@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Any, Unpack, overload
 from typing_extensions import TypeVar
 
 from redbroker.app.calls.hooks import Hook
+from redbroker.app.calls.labels import find_calling_module
 from redbroker.app.calls.log_fields import wrap_logging
 from redbroker.app.config import AppConfig
 from redbroker.app.declarations.stream_sources import StreamSources
@@ -110,6 +111,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         config, connection, is_shared = configure_client(AppConfig, storage, None, settings)
         self._host = Host(self, config, connection, is_shared)
         self._declared = self._host.declared
+        self._declared.module_name = find_calling_module()
         self._calls = self._host.calls
         self._sender = self._host.declared.sender
         self.topics = self._declared.topics

@@ -13,6 +13,7 @@ from pydantic import Field
 from redbroker.client.config import ClientConfig
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
+from redbroker.machines.member_label import NAME_CHARACTERS_MAX
 
 
 class SubscriptionConfig(ConsumerConfig):
@@ -27,6 +28,18 @@ class SubscriptionConfig(ConsumerConfig):
         "undecodable": "it is an argument of `subscribe`",
         "value_deserializer": "the topic's types decode values",
     }
+
+
+class ServiceConfig(ClientConfig):
+    """Settings of an app as a whole."""
+
+    service_name: str | None = Field(
+        None,
+        min_length=1,
+        max_length=NAME_CHARACTERS_MAX,
+        description="Name of the service in the console and in `redbroker group describe`. Default: `application_id`,"
+        " or else the name of the app's module.",
+    )
 
 
 class StreamsConfig(ClientConfig):
@@ -52,7 +65,7 @@ class StreamsConfig(ClientConfig):
     )
 
 
-class AppConfig(ProducerConfig, ConsumerConfig, StreamsConfig):
+class AppConfig(ProducerConfig, ConsumerConfig, StreamsConfig, ServiceConfig):
     """Settings of `RedBroker`."""
 
     kafka_names: ClassVar[Mapping[str, str]] = {**ConsumerConfig.kafka_names, **ProducerConfig.kafka_names}

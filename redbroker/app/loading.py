@@ -12,7 +12,7 @@ from redbroker.base.errors import UsageError
 
 
 def load_app(target: str) -> RedBroker:
-    """Import and return the app that `target` names as `MODULE:APP`.
+    """Import and return the app that `target` names as `MODULE:APP`. MODULE becomes its default service name.
 
     Raises UsageError for a wrong name. An exception of the module itself keeps its traceback.
     """
@@ -29,6 +29,7 @@ def load_app(target: str) -> RedBroker:
             raise
         app = None
     if isinstance(app, RedBroker):
+        app._declared.module_name = module_name  # the module that has created it may do so for several services
         return app
     candidates = [f"{module_name}:{name}" for name, value in vars(module).items() if type(value) is RedBroker]
     problem = "does not exist" if app is None else f"has the type {type(app).__name__}, not RedBroker"

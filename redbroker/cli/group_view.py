@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.groups import load_snapshot
 from redbroker.admin.reports.groups import BACKLOG_KEYS, GroupSnapshot, MemberRow
+from redbroker.admin.services import list_processes
 from redbroker.base.units import format_count
 from redbroker.cli.output import build_table, select_columns, watch
 from redbroker.cli.shared import Format
@@ -54,7 +55,7 @@ def render(group: GroupSnapshot, history: Sequence[str] = ()) -> RenderableType:
 
 
 def render_details(group: GroupSnapshot) -> list[RenderableType]:
-    """Return the lines below a group's headline: its problem, if any, its partitions, and its standby and idle members.
+    """Return the lines below a group's headline: its problem, if any, its partitions, and its members.
 
     The table of partitions names the member that reads each one. In a share group, several members can read one
     partition, so they get a second table instead.
@@ -76,6 +77,16 @@ def render_details(group: GroupSnapshot) -> list[RenderableType]:
             lines.append(f"standby  {member['member']}  {member['host']}  {format_partitions(member['standby'])}")
         elif not member["partitions"]:
             lines.append(f"idle  {member['member']}  {member['host']}")
+    return lines + _format_processes(group["members"])
+
+
+def _format_processes(members: Sequence[MemberRow]) -> list[str]:
+    """Return a paragraph for each process of a service, with the handler behind each of its members."""
+    lines = []
+    for process in list_processes(members):
+        if process.service is not None:
+            lines += ["", f"service {process.service}  process {process.name}"]
+            lines += [f"  member {member['member']}  runs {member['handler']}" for member in process.members]
     return lines
 
 
@@ -96,10 +107,13 @@ def describe_changes(before: GroupSnapshot | None, now: GroupSnapshot) -> list[s
         return []
     old_members = {member["member"]: member for member in before["members"]}
     new_members = {member["member"]: member for member in now["members"]}
-    phrases = [
-        f"{name} joined from {member['host']}" for name, member in new_members.items() if name not in old_members
-    ]
-    phrases += [f"{name} left" for name in old_members if name not in new_members]
+    phrases = []
+    for name, member in new_members.items():
+        if name not in old_members:
+            phrases.append(f"{name} joined from {member['host']}{_format_service_note(member)}")
+    for name, member in old_members.items():
+        if name not in new_members:
+            phrases.append(f"{name} left{_format_service_note(member)}")
     if before["coordinator"] != now["coordinator"]:
         phrases.append(f"coordinator {before['coordinator']} -> {now['coordinator']}")
     if (before["state"], before["epoch"]) != (now["state"], now["epoch"]):
@@ -113,6 +127,13 @@ def describe_changes(before: GroupSnapshot | None, now: GroupSnapshot) -> list[s
     if moved_count:
         phrases.append(f"{format_count(moved_count, 'partition')} moved")
     return phrases
+
+
+def _format_service_note(member: MemberRow) -> str:
+    """Return ` (billing, web-1:4711)`, or an empty string for a member without a label."""
+    if member.get("service") is None:
+        return ""
+    return f" ({member['service']}, {member['process']})"
 
 
 async def watch_group(cluster: Cluster, name: str, every_s: float, output: Format) -> None:

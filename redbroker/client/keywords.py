@@ -276,7 +276,15 @@ class SubscriptionSettings(ClientSettings, Reading, total=False):
     """Settings of `topic.subscribe`."""
 
 
-class AppSettings(ConnectionSettings, Sending, Reading, total=False):
+class Naming(TypedDict, total=False):
+    """Settings of an app as a whole."""
+
+    service_name: str | None
+    """Name of the service in the console and in `redbroker group describe`. Default: `application_id`, or else the name
+    of the app's module."""
+
+
+class AppSettings(ConnectionSettings, Sending, Reading, Naming, total=False):
     """Settings of `RedBroker`."""
 
     application_id: str | None

@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.lag import rank_by_lag
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
+from redbroker.admin.services import list_running_labels
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.health.memory import RecentMemory
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.health.status import PartitionStatus
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.machines.member_label import MemberLabel
 
 
 log = logging.getLogger(__name__)
@@ -51,6 +53,8 @@ ALL_TOPICS = ""
 
 Logs = Mapping[str, Sequence["PartitionStatus | None"]]
 """The partitions of each topic. None: Redis did not reply."""
+Labels = Mapping[str, Sequence["MemberLabel | None"]]
+"""The label of each running member, by group. None: it has no label."""
 
 
 class TopicState(NamedTuple):
@@ -74,6 +78,7 @@ class Sample(NamedTuple):
     logs: Logs
     topics: Mapping[str, TopicState]
     lag_rows: Sequence[LagRow]
+    labels: Labels
     is_complete: bool = False
     """False if Redis has not answered all requests."""
 
@@ -140,7 +145,7 @@ class History:
         self._now_s = create_steady_clock() if now_s is None else now_s
         self.since_s = self._now_s()
         """Since when there are samples, in seconds since 1970."""
-        self._newest = Sample(time_s=0.0, logs={}, topics={}, lag_rows=())
+        self._newest = Sample(time_s=0.0, logs={}, topics={}, lag_rows=(), labels={})
         self._previous = self._newest
         self._recent_memory = RecentMemory(engine.storage, engine.settings.key_prefix)
         self.memory: Mapping[str, Sequence[int | None]] = {}
@@ -170,6 +175,11 @@ class History:
     def lag_rows(self) -> Sequence[LagRow]:
         """The rows of `redbroker lag` at the newest sample, the largest lag first."""
         return self._newest.lag_rows
+
+    @property
+    def labels(self) -> Labels:
+        """The labels of the members of each group at the newest sample."""
+        return self._newest.labels
 
     @property
     def is_current(self) -> bool:
@@ -253,10 +263,11 @@ class History:
         began_s = self._cpu_s()
         logs: Logs = {}
         lags: dict[str, list[LagRow]] = {}
+        labels: Labels = {}
         is_complete = False
         try:
             logs = await self._read_logs()
-            lags, is_complete = await self._read_lags()
+            lags, labels, is_complete = await self._read_lags()
         except KafkaError as error:
             log.debug("A sample is missing: %s", error)
         except Exception:
@@ -277,7 +288,7 @@ class History:
                 is_complete = False
         lag_rows = sorted(chain.from_iterable(lags.values()), key=rank_by_lag)
         self._previous = previous
-        self._newest = Sample(time_s, logs, topics, lag_rows, is_complete)
+        self._newest = Sample(time_s, logs, topics, lag_rows, labels, is_complete)
         # Pages cause extra samples, but charts get only about one point per `INTERVAL_S`. The factor is a tolerance for
         # a sample that comes slightly early.
         if time_s - self._charted_s >= INTERVAL_S * 0.9:
@@ -304,10 +315,11 @@ class History:
         self.memory = memory
         return logs
 
-    async def _read_lags(self) -> tuple[dict[str, list[LagRow]], bool]:
-        """Return the lag rows of each group up to `PARTITIONS_MAX`, and whether Redis has replied for all of these."""
+    async def _read_lags(self) -> tuple[dict[str, list[LagRow]], Labels, bool]:
+        """Return the lag rows and the labels of each group up to `PARTITIONS_MAX`, and whether Redis has sent all."""
         all_names = sorted(group.name for group in await self._engine.groups.list())
         rows_by_group: dict[str, list[LagRow]] = {}
+        labels_by_group: dict[str, list[MemberLabel | None]] = {}
         partitions_left = PARTITIONS_MAX
         is_complete = True
         for names in split_into_chunks(all_names[: self._engine.settings.metrics_groups_max], GROUPS_AT_ONCE):
@@ -318,9 +330,11 @@ class History:
             for name, lag in zip(names, lags, strict=True):
                 if isinstance(lag, KafkaError):
                     is_complete = False
-                else:
-                    rows_by_group[name] = build_lag_rows(name, lag)
-        return rows_by_group, is_complete
+                    continue
+                rows_by_group[name] = build_lag_rows(name, lag)
+                if lag.group is not None:
+                    labels_by_group[name] = list_running_labels(lag.group)
+        return rows_by_group, labels_by_group, is_complete
 
     def _add_to_charts(self, time_s: float, logs: Logs, lags: Mapping[str, list[LagRow]]) -> None:
         """Add a point to the charts of each topic and group that could be read completely, and of all topics."""

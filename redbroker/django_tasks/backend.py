@@ -179,6 +179,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
             if not self.queues:
                 raise ValueError("QUEUES is empty, so no process would know what to run. Fix: list all queues.")
             parse_result_keep_ms(options.pop("result"))  # raises if it is a wrong duration
+            options.setdefault("service_name", "django-tasks")  # this module would be the default
             app = RedBroker(**options)
             for name in sorted(self.queues):
                 queue = app.queue(name, priorities=True, **queue_options)

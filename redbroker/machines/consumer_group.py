@@ -53,6 +53,7 @@ from redbroker.machines.reconciliation import (
 from redbroker.machines.subscriptions import compile_pattern
 
 if TYPE_CHECKING:
+    from redbroker.machines.member_label import MemberLabel
     from redbroker.settings.config import Settings
 
 
@@ -63,6 +64,7 @@ class ConsumerHeartbeat:
     A field that is None, or a rebalance timeout of -1, has not changed since the last heartbeat. An empty `pattern`
     means that the member has none. `owned` are the partitions that the member reads now. `principal` is empty without
     ACLs. If `session_timeout_ms` is 0, that of the group applies. Only members in the SDK can have their own.
+    `label` is read only when the member joins.
     """
 
     member_id: str
@@ -78,6 +80,7 @@ class ConsumerHeartbeat:
     client_id: str = ""
     client_host: str = ""
     principal: str = ""
+    label: MemberLabel | None = None
 
     @property
     def only_renews_session(self) -> bool:
@@ -259,7 +262,7 @@ def replace_static(group: ConsumerGroup, old_member: Member, new_id: str) -> tup
     target = dict(group.target)
     if old_member.id in target:
         target[new_id] = target.pop(old_member.id)
-    new_member = replace(old_member, id=new_id, epoch=0, previous_epoch=0)
+    new_member = replace(old_member, id=new_id, epoch=0, previous_epoch=0, label=None)
     return replace(group, members=members, target=target), new_member
 
 
@@ -364,6 +367,7 @@ def update_member(member: Member, event: ConsumerHeartbeat) -> Member:
         principal=event.principal,
         client_id=event.client_id,
         client_host=event.client_host,
+        label=event.label if event.member_epoch == JOIN else member.label,
         classic=None,
     )
 

@@ -19,6 +19,7 @@ from typing import Any
 from redbroker.base.later_fields import extract_unknown_fields
 from redbroker.machines.assignors import NO_PARTITIONS, Partition, Partitions
 from redbroker.machines.group import LaterValue
+from redbroker.machines.member_label import MemberLabel, label_from_json, label_to_json
 from redbroker.machines.subscriptions import PRINCIPAL_END
 
 STABLE = "stable"
@@ -77,6 +78,7 @@ class Member:
     revoke_by_ms: int | None = None
     classic: ClassicClient | None = None
     principal: str = ""  # empty without ACLs
+    label: MemberLabel | None = None
     extra: Mapping[str, Any] = field(default_factory=dict)  # see later_fields.py
 
     @property
@@ -266,6 +268,8 @@ def member_to_json(member: Member) -> dict[str, Any]:
             stored[name] = epochs_to_json(value)
         elif isinstance(value, ClassicClient):
             stored[name] = classic_client_to_json(value)
+        elif isinstance(value, MemberLabel):
+            stored[name] = label_to_json(value, member.id)
         else:
             stored[name] = value
     stored.update(member.extra)
@@ -328,6 +332,8 @@ def member_from_json(member_id: str, value: dict[str, Any]) -> Member:
         fields["topics"] = tuple(fields["topics"])
     if fields.get("classic"):
         fields["classic"] = classic_client_from_json(fields["classic"])
+    if fields.get("label"):
+        fields["label"] = label_from_json(fields["label"], member_id)
     return Member(member_id, **fields, extra=extra)
 
 

@@ -38,6 +38,7 @@ from redbroker.machines.reconciliation import LEAVE, Member
 from redbroker.machines.share_assignor import simple
 
 if TYPE_CHECKING:
+    from redbroker.machines.member_label import MemberLabel
     from redbroker.settings.config import Settings
 
 JOIN = 0
@@ -49,7 +50,7 @@ class ShareHeartbeat:
     """A heartbeat of a member of a share group. The response is `HeartbeatResponse`.
 
     A field that is None has not changed since the last heartbeat. If `session_timeout_ms` is 0, that of the group
-    applies. Only members in the SDK can have their own.
+    applies. Only members in the SDK can have their own. `label` is read only when the member joins.
     """
 
     member_id: str
@@ -59,6 +60,7 @@ class ShareHeartbeat:
     session_timeout_ms: int = 0
     client_id: str = ""
     client_host: str = ""
+    label: MemberLabel | None = None
 
     @property
     def only_renews_session(self) -> bool:
@@ -218,6 +220,7 @@ def apply_heartbeat(
         session_timeout_ms=event.session_timeout_ms if event.member_epoch == JOIN else member.session_timeout_ms,
         client_id=event.client_id,
         client_host=event.client_host,
+        label=event.label if event.member_epoch == JOIN else member.label,
     )
     resubscribed = updated.topics != member.topics or member.id not in group.members
     if resubscribed:

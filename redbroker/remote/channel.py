@@ -258,6 +258,11 @@ def _build_message(struct: schema.Struct, fields: Mapping[str, Any]) -> Any:
     """Convert dicts, also those in lists, to the classes of a field table."""
     nested_messages = {}
     for field in struct.fields:
-        if field.struct and fields.get(field.name):
-            nested_messages[field.name] = [_build_message(field.struct, item) for item in fields[field.name]]
+        value = fields.get(field.name)
+        if not field.struct or not value:
+            continue
+        if field.is_array:
+            nested_messages[field.name] = [_build_message(field.struct, item) for item in value]
+        else:
+            nested_messages[field.name] = _build_message(field.struct, value)
     return struct.cls(**{**fields, **nested_messages})

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict, TypeGuard
 
 from redbroker.admin.reports.applications import get_application_store
 from redbroker.admin.reports.lag import drop_hidden_topics
+from redbroker.admin.services import get_label
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.engine.groups.group_types import find_partition_owners
 from redbroker.engine.groups.maintenance import require_empty
@@ -79,6 +80,12 @@ class MemberRow(TypedDict):
     """The partitions of its standby tasks; empty unless it is a streams group. Workers before 0.6 do not send it."""
     running: int | None
     """The number of records that it has locked; None unless it is a share group."""
+    # From its label, or None if it has none. Workers up to 0.8 do not send these keys:
+    service: NotRequired[str | None]
+    process: NotRequired[str | None]
+    """`host:pid`, as the member reports them."""
+    handler: NotRequired[str | None]
+    """The names of its functions, or `streams`."""
 
 
 class GroupSnapshot(TypedDict):
@@ -225,6 +232,7 @@ def _build_member_rows(
     rows: list[MemberRow] = []
     for member in members:
         assigned = _list_assigned_partitions(group, member, partition_rows, request)
+        label = get_label(member)
         rows.append(
             {
                 "member": member.id,
@@ -235,6 +243,9 @@ def _build_member_rows(
                 "assigned": assigned,
                 "standby": _list_standby_partitions(group, member, request),
                 "running": locked_by_member[member.id] if isinstance(group, ShareGroup) else None,
+                "service": label.service if label else None,
+                "process": label.process if label else None,
+                "handler": label.handler if label else None,
             }
         )
     return rows

@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.calls.hooks import Hooks
+from redbroker.app.calls.labels import UNNAMED
 from redbroker.app.sending.sender import Sender
 from redbroker.app.values.encoding import as_bytes, cached_serializer, encode_parts, undeclared_serdes
 from redbroker.client.errors import UndeclaredTypeError
@@ -37,6 +38,7 @@ class Declarations:
 
     def __init__(self, app: Any, config: AppConfig, calls: AppLoop) -> None:
         self.config = config
+        self.module_name = UNNAMED  # the module that a command has loaded the app from, or else that has created it
         self.topics: dict[str, TypedTopic[Any, Any]] = {}
         self.subscriptions: list[Subscription] = []
         self.queues: dict[str, Queue[Any]] = {}

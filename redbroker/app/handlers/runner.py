@@ -23,6 +23,7 @@ from typing import Any
 
 from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.hooks import Hook
+from redbroker.app.calls.labels import build_own_label, format_function_names
 from redbroker.app.calls.runner import Runner
 from redbroker.app.handlers.batch_executor import BatchExecutor
 from redbroker.app.handlers.batch_processor import BatchProcessor
@@ -100,6 +101,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self._idle_partitions: set[TopicPartition] = set()
         """Assigned partitions of which the executor has not got a record yet."""
         self.consumer = self._make_consumer(settings)
+        handler_names = format_function_names(subscription.functions.values())
+        self.consumer._label = build_own_label(instance.service_name, handler_names)
         super().__init__(self.consumer)
         self.buffer: ResultBuffer | None = None
         """The results that wait for a transaction, with `exactly_once`."""

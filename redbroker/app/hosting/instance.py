@@ -95,6 +95,12 @@ class Instance:
         self.on_work: Callable[[], object] = lambda: None  # hooks have run, and no runner has begun
 
     @property
+    def service_name(self) -> str:
+        """The name in the labels of its members: the setting, or else the application id, or else the app's module."""
+        config = self._declared.config
+        return config.service_name or config.application_id or self._declared.module_name
+
+    @property
     def is_running(self) -> bool:
         """Whether it has started, and has not begun to stop."""
         return self._stack is not None
@@ -352,6 +358,7 @@ class Instance:
                 lambda: StreamRunner(
                     topology=declared.topology,
                     application_id=declared.application_id,
+                    service_name=self.service_name,
                     connection=self.connection,
                     clock=sender.clock,
                     config=declared.config,

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
     from redbroker.jobs.store import QueueStore, Wait
+    from redbroker.machines.member_label import MemberLabel
 
 
 log = logging.getLogger(get_earlier_logger_name(__name__))
@@ -50,13 +51,16 @@ class ShareMembership:
         store: QueueStore,
         group: str,
         topics: Sequence[str],
+        *,
         client_id: str,
+        label: MemberLabel,
         on_partitions_changed: Callable[[], None],
     ) -> None:
         self._engine = engine
         self.group = group
         self._topics = tuple(topics)
         self._client_id = client_id
+        self._label = label
         self._store = store
         self._on_partitions_changed = on_partitions_changed
         self.member_id = str(uuid4())
@@ -143,6 +147,7 @@ class ShareMembership:
             topics=self._topics if is_joining else None,
             client_id=self._client_id,
             client_host=socket.gethostname(),
+            label=self._label if is_joining else None,
         )
         self._epoch, topic_ids, wait = await self._store.heartbeat(heartbeat)
         if any(topics.by_id(UUID(topic_id)) is None for topic_id in topic_ids):

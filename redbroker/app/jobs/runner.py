@@ -19,6 +19,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.chain import Chain
+from redbroker.app.calls.labels import build_own_label, format_function_names
 from redbroker.app.calls.runner import Runner
 from redbroker.app.jobs.dead_jobs import DeadJobs
 from redbroker.app.jobs.executor import HeldJobs, JobExecutor
@@ -92,12 +93,14 @@ class QueueRunner(Runner):
             hooks=hooks,
         )
         self.threads = self._chain.threads
+        function_names = format_function_names(target.function for target in worker.targets.values())
         self._membership = ShareMembership(
             engine,
             store,
             group=queue.name,
             topics=queue.topics,
             client_id=sender.config.client_id,
+            label=build_own_label(instance.service_name, function_names),
             on_partitions_changed=self._use_new_partitions,
         )
         member_id = self._membership.member_id

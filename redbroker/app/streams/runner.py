@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from redbroker.app.calls.labels import build_own_label
 from redbroker.app.calls.runner import Runner
 from redbroker.app.streams.failures import StreamFailures
 from redbroker.app.streams.spans import StreamSpans
@@ -87,7 +88,9 @@ class StreamRunner(Runner, RebalanceListener):
     def __init__(
         self,
         topology: Topology,
+        *,
         application_id: str,
+        service_name: str,
         connection: Connection,
         clock: Clock,
         config: StreamsConfig,
@@ -124,6 +127,7 @@ class StreamRunner(Runner, RebalanceListener):
             **{"auto_offset_reset": "earliest", **settings, "group_remote_assignor": "range"},
         )
         self.consumer.commits.restarts_after_truncation = True
+        self.consumer._label = build_own_label(service_name, handler="streams")
         super().__init__(self.consumer)
         self.tasks: dict[TaskName, Task] = {}
         self._counts: Counter[tuple[str, str]] = Counter()

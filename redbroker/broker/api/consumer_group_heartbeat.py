@@ -12,6 +12,7 @@
 * The next heartbeat after a topic was created, grown or deleted updates the group's assignment.
 * For an unknown group, a heartbeat with an epoch above 0 is UNKNOWN_MEMBER_ID, so that clients join again. After
   Kafka's GROUP_ID_NOT_FOUND, they would give up.
+* `label` is RedBroker's own field: see machines/member_label.py. Brokers that do not know its tag skip it.
 * v1 adds SubscribedTopicRegex, and the client creates the member id. In v0, the coordinator does.
 """
 
@@ -24,7 +25,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import build_assignment
-from redbroker.broker.requests.groups import find_id_problem
+from redbroker.broker.requests.groups import find_id_problem, parse_label
 from redbroker.machines.assignors import Partitions
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.security.permissions import Permission
@@ -52,6 +53,11 @@ API = api(
         topic_partitions         []     0+  ?0+  =null
             topic_id             uuid   0+
             partitions           []i32  0+
+        label                    {}     0+  ?0+  =null  #21058
+            service              str    0+
+            host                 str    0+
+            pid                  i32    0+
+            handler              str    0+
     """,
     response="""
         throttle_time_ms         i32    0+
@@ -132,6 +138,7 @@ def build_heartbeat_event(request: Any, ctx: RequestContext) -> ConsumerHeartbea
         client_id=ctx.client_id or "",
         client_host=ctx.session.host,
         principal=ctx.session.principal if ctx.broker.authorizer.rules is not None else "",
+        label=parse_label(request),
     )
 
 

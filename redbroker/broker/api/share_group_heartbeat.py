@@ -8,6 +8,7 @@
 * Until all workers support share groups (the feature share.version), a join is UNSUPPORTED_VERSION.
 * For an unknown group, a heartbeat with an epoch above 0 is UNKNOWN_MEMBER_ID, so that clients join again. After
   Kafka's GROUP_ID_NOT_FOUND, they would give up.
+* `label` is RedBroker's own field: see machines/member_label.py. Brokers that do not know its tag skip it.
 * v0 was a preview of Kafka 4.0, which no later version supports.
 """
 
@@ -19,7 +20,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
 from redbroker.broker.requests.group_descriptions import build_assignment
-from redbroker.broker.requests.groups import require_group_type
+from redbroker.broker.requests.groups import parse_label, require_group_type
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.machines.reconciliation import LEAVE
 from redbroker.machines.share_group import JOIN, ShareHeartbeat
@@ -41,6 +42,11 @@ API = api(
         member_epoch             i32    0+
         rack_id                  str    0+  ?0+  =null
         subscribed_topic_names   []str  0+  ?0+  =null
+        label                    {}     0+  ?0+  =null  #21058
+            service              str    0+
+            host                 str    0+
+            pid                  i32    0+
+            handler              str    0+
     """,
     response="""
         throttle_time_ms         i32    0+
@@ -78,6 +84,7 @@ async def share_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
         topics=None if topic_names is None else tuple(topic_names),
         client_id=ctx.client_id or "",
         client_host=ctx.session.host,
+        label=parse_label(request),
     )
     result = await ctx.engine.groups.share_heartbeat(request.group_id, heartbeat)
     return Response(

@@ -13,6 +13,7 @@ from redbroker.broker.request_context import Draining, RequestContext
 from redbroker.broker.requests.pacing import iterate_in_turns
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.machines.classic_group import Leave, LeaveGroup
+from redbroker.machines.member_label import MemberLabel, build_label
 from redbroker.machines.reconciliation import LEAVE_STATIC
 from redbroker.security.permissions import Permission
 
@@ -35,6 +36,14 @@ async def find_rejected_groups(
         except KafkaError as error:
             errors[group_id] = error
     return errors
+
+
+def parse_label(request: Any) -> MemberLabel | None:
+    """Return the label in the heartbeat of a consumer or share group, or None if it has none."""
+    label = request.label
+    if label is None:
+        return None
+    return build_label(label.service, label.host, label.pid, label.handler)
 
 
 def find_id_problem(request: Any) -> str | None:

@@ -42,6 +42,7 @@ from redbroker.client.consumer.transactions import MemberTransactions
 from redbroker.client.consumer.work import WorkLoop, WorkSource
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 from redbroker.engine.interface import ClientEngine
+from redbroker.machines.member_label import MemberLabel
 
 if TYPE_CHECKING:
     from redbroker.client.keywords import ConsumerSettings
@@ -124,6 +125,7 @@ class Consumer:
         self._open_fetcher: Fetcher | None = None
         self.membership: Membership | None = None
         self._default_assignor: str | None = None  # for `Membership`; a subscription sets it before it subscribes
+        self._label: MemberLabel | None = None  # for `Membership`; an app sets it before it subscribes
         self._member_ids_to_remove: set[str] = set()  # for `Membership`; a restarted runner passes it on
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._stack = contextlib.AsyncExitStack()
@@ -265,6 +267,7 @@ class Consumer:
             reruns=self.commits.reruns,
             ids_to_remove=self._member_ids_to_remove,
             default_assignor=self._default_assignor,
+            label=self._label,
         )
         self.commits.membership = self.membership
         if self.commits.restarts_after_truncation:

@@ -35,6 +35,7 @@ from redbroker.machines.reconciliation import LEAVE, LEAVE_STATIC
 if TYPE_CHECKING:
     from redbroker.client.consumer.config import ConsumerConfig
     from redbroker.engine.interface import ClientEngine
+    from redbroker.machines.member_label import MemberLabel
 
 
 log = logging.getLogger(__name__)
@@ -76,6 +77,7 @@ class Membership:
         reruns: Counter[RerunCause],
         ids_to_remove: set[str],
         default_assignor: str | None = None,
+        label: MemberLabel | None = None,
     ) -> None:
         assert config.group_id is not None
         self.group = config.group_id
@@ -95,6 +97,7 @@ class Membership:
         self._reruns = reruns
         self._ids_to_remove = ids_to_remove
         self._assignor = config.group_remote_assignor or default_assignor
+        self._label = label
         self.member_id = str(uuid4())
         self.epoch = 0  # 0: not a member yet, so the next heartbeat joins
         self.owned: Partitions = NO_PARTITIONS  # what this member reads now
@@ -322,6 +325,7 @@ class Membership:
             owned=owned,
             client_id=config.client_id,
             client_host=socket.gethostname(),
+            label=self._label if is_joining else None,
         )
 
     def _warn_if_session_overdue(self) -> bool:

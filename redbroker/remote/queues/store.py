@@ -165,6 +165,7 @@ class RemoteStore:
                 member_id=heartbeat.member_id,
                 member_epoch=heartbeat.member_epoch,
                 subscribed_topic_names=heartbeat.topics,
+                label=None if heartbeat.label is None else heartbeat.label._asdict(),
             )
             if response.error_code == ErrorCode.GROUP_ID_NOT_FOUND and heartbeat.member_epoch > 0:
                 raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "The group was deleted.")

@@ -6,16 +6,19 @@ from typing import Any
 
 import pytest
 
+from redbroker.admin.services import list_running_labels
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.consumer_group_describe import API as DESCRIBE
 from redbroker.broker.api.consumer_group_heartbeat import API
 from redbroker.machines.classic_group import JoinGroup, Leave, LeaveGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
+from redbroker.machines.member_label import MemberLabel
 from tests.broker.api.calls import assigned
 from tests.support.memberships import Membership
 from tests.support.worker import DirectWorker, only
 
 Owned = API.request.struct("topic_partitions")
+Label = API.request.struct("label")
 JOIN = {"member_epoch": 0, "rebalance_timeout_ms": 60_000, "topic_partitions": []}
 
 
@@ -225,3 +228,19 @@ async def test_describe_returns_members_epochs_and_both_assignments(worker: Dire
     [shall] = one.target_assignment.topic_partitions
     assert (has.topic_id, has.topic_name, has.partitions) == (topic.id, "orders", [0, 1])
     assert shall.partitions == [0]
+
+
+async def test_a_label_stays_with_its_member_and_ends_when_another_process_replaces_it(worker: DirectWorker) -> None:
+    async def list_labels() -> list[MemberLabel | None]:
+        return list_running_labels(await worker.engine.groups.get("g"))
+
+    await worker.topic("orders", 1)
+    await worker.topic("returns", 1)
+    label = Label(service="s" * 30_000, host="web-1", pid=7, handler="bill")
+    joined = await join(worker, "a", "orders", instance_id="one", label=label)
+    await beat(worker, "a", joined.member_epoch, instance_id="one", subscribed_topic_names=["returns"])
+    assert await list_labels() == [MemberLabel("s" * 199 + "…", "web-1", 7, "bill")]
+    await beat(worker, "a", -2, instance_id="one")
+    assert await list_labels() == []
+    await join(worker, "b", "orders", instance_id="one")
+    assert await list_labels() == [None]

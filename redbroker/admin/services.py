@@ -1,0 +1,78 @@
+"""Sorts the members of groups by their process and their service, as far as they have labels."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.machines.reconciliation import Member
+
+if TYPE_CHECKING:
+    from redbroker.admin.reports.groups import MemberRow
+    from redbroker.machines.group import Group
+    from redbroker.machines.member_label import MemberLabel
+
+
+class Process(NamedTuple):
+    """The members that one process has in a group. A member without a label counts as a process without names."""
+
+    service: str | None
+    name: str | None
+    """`host:pid`."""
+    members: list[MemberRow]
+
+
+class Service(NamedTuple):
+    """A service that runs, with its processes (`host:pid`) and the groups and queues in which they are members."""
+
+    name: str
+    processes: list[str]
+    groups: list[str]
+
+
+def get_label(member: object) -> MemberLabel | None:
+    """Return the label of a member of any type of group, or None if it has none."""
+    return member.label if isinstance(member, Member) else None
+
+
+def list_running_labels(group: Group) -> list[MemberLabel | None]:
+    """Return the label of each member, or None where it has none. Static members that have stopped are left out."""
+    labels = []
+    for member in group.members.values():
+        has_stopped = isinstance(member, Member) and member.is_away
+        if not has_stopped:
+            labels.append(get_label(member))
+    return labels
+
+
+def list_processes(members: Iterable[MemberRow]) -> list[Process]:
+    """Return the processes of these members, sorted by service and name. Members without a label come last."""
+    members_by_process: dict[tuple[str, str], list[MemberRow]] = {}
+    unnamed = []
+    for member in members:
+        service = member.get("service")
+        process = member.get("process")
+        if service is None or process is None:
+            unnamed.append(Process(service=None, name=None, members=[member]))
+        else:
+            members_by_process.setdefault((service, process), []).append(member)
+    named = []
+    for service, process in sorted(members_by_process):
+        own_members = sorted(members_by_process[service, process], key=lambda member: member.get("handler") or "")
+        named.append(Process(service, process, own_members))
+    return named + unnamed
+
+
+def list_services(labels_by_group: Mapping[str, Sequence[MemberLabel | None]]) -> list[Service]:
+    """Return the services that have members in these groups, sorted by name."""
+    processes_by_service: dict[str, set[str]] = {}
+    groups_by_service: dict[str, set[str]] = {}
+    for group, labels in labels_by_group.items():
+        for label in labels:
+            if label is not None:
+                processes_by_service.setdefault(label.service, set()).add(label.process)
+                groups_by_service.setdefault(label.service, set()).add(group)
+    return [
+        Service(name, sorted(processes_by_service[name]), sorted(groups_by_service[name]))
+        for name in sorted(processes_by_service)
+    ]

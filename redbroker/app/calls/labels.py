@@ -1,0 +1,54 @@
+"""Finds the names of a service and of its handlers, for the labels of its members."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import socket
+from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from redbroker.base.callables import unwrap_layers
+from redbroker.machines.member_label import MemberLabel, build_label
+
+UNNAMED = "python"
+"""The name of a program that has no file, as with `python -c`."""
+
+
+def find_calling_module() -> str:
+    """Return the name of the module whose code has called the function that calls this one."""
+    frame = inspect.currentframe()
+    if frame is None or frame.f_back is None or frame.f_back.f_back is None:
+        return UNNAMED
+    return find_module_name(frame.f_back.f_back.f_globals)
+
+
+def find_module_name(module_globals: Mapping[str, Any]) -> str:
+    """Return the name of a module. For the main program, that is the name after `python -m`, or that of its file."""
+    name = module_globals.get("__name__", "__main__")
+    if name not in ("__main__", "__mp_main__"):  # a child of `multiprocessing` has the second
+        return str(name)
+    spec = module_globals.get("__spec__")
+    if spec is not None:
+        return str(spec.name).removesuffix(".__main__")
+    return Path(module_globals.get("__file__") or UNNAMED).stem
+
+
+def format_function_names(functions: Iterable[Callable[..., Any]]) -> str:
+    """Return the names of functions with commas, each once. A partial has the name of its function."""
+    names = [_find_function_name(function) for function in functions]
+    return ", ".join(dict.fromkeys(names))
+
+
+def _find_function_name(function: Callable[..., Any]) -> str:
+    for layer in unwrap_layers(function):
+        name = getattr(layer, "__qualname__", None)
+        if isinstance(name, str):
+            return name.rpartition("<locals>.")[2].removesuffix(".__call__")
+    return type(function).__name__
+
+
+def build_own_label(service: str, handler: str) -> MemberLabel:
+    """Return the label of a member in this process."""
+    return build_label(service, socket.gethostname(), os.getpid(), handler)

@@ -1,0 +1,54 @@
+"""The label with which a member of the SDK says which service, process and handler it is.
+
+A member sends it once, when it joins, and the group stores it. It is only shown: no rule depends on it. It is not the
+client id, which selects quotas, and not the member id, which has at most 36 characters in a share group.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+NAME_CHARACTERS_MAX = 200
+
+
+class MemberLabel(NamedTuple):
+    """What a member says about itself. The group does not check that it is true."""
+
+    service: str
+    host: str
+    pid: int
+    handler: str
+
+    @property
+    def process(self) -> str:
+        """The process as `host:pid`, as in the reports of running jobs."""
+        return f"{self.host}:{self.pid}"
+
+
+def build_label(service: str, host: str, pid: int, handler: str) -> MemberLabel:
+    """Return a label that can be sent and stored. Long names are shortened: a name is no reason to reject a member."""
+    return MemberLabel(_shorten(service), _shorten(host), pid, _shorten(handler))
+
+
+def _shorten(name: str) -> str:
+    """Return the name within `NAME_CHARACTERS_MAX`, with `?` for what UTF-8 cannot encode."""
+    if len(name) > NAME_CHARACTERS_MAX:
+        name = name[: NAME_CHARACTERS_MAX - 1] + "…"
+    return name.encode(errors="replace").decode()
+
+
+def label_to_json(label: MemberLabel, member_id: str) -> list[Any]:
+    """Return the value to store for the label of this member."""
+    return [member_id, label.service, label.host, label.pid, label.handler]
+
+
+def label_from_json(stored: Sequence[Any], member_id: str) -> MemberLabel | None:
+    """Return the label that `label_to_json` has stored, or None if it is that of another member.
+
+    A version that knows no labels keeps them as unknown fields, also when another process replaces a static member.
+    """
+    owner_id, service, host, pid, handler, *_ = stored  # a later version may append items
+    if owner_id != member_id:
+        return None
+    return MemberLabel(service, host, pid, handler)
