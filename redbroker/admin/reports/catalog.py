@@ -10,9 +10,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports.delayed_jobs import DelayedMatches
     from redbroker.admin.reports.groups import GroupOffsets, GroupSnapshot
     from redbroker.admin.reports.lag import LagRow
     from redbroker.admin.reports.memory import MemoryReport
+    from redbroker.admin.reports.progress import Progress
     from redbroker.admin.reports.queues import JobPage, QueueRow, QueueSnapshot
     from redbroker.admin.reports.reruns import RerunTopics
     from redbroker.admin.reports.topics import BoundsErrorRow, BoundsRow, PartitionState, TopicConfigs, TopicReader
@@ -56,11 +58,15 @@ GROUP_RERUN_TOPICS: Report[RerunTopics] = Report("group.rerun_topics")
 """The topics through which a record reaches only this group. It needs the option `topic`."""
 GROUP_SNAPSHOT: Report[GroupSnapshot | None] = Report("group.snapshot")
 ALL_GROUPS_LAG: Report[list[LagRow]] = Report("groups.lag")
+ALL_GROUPS_PROGRESS: Report[Progress] = Report("groups.progress")
+"""How far the groups have come with the records in the option `records`."""
 
 QUEUE_SNAPSHOT: Report[QueueSnapshot | None] = Report("queue")
 QUEUE_JOBS: Report[JobPage | None] = Report("queue.jobs")
 """A page of jobs. It takes the options `state`, `after` and `limit`."""
 ALL_QUEUES: Report[list[QueueRow]] = Report("queues")
+ALL_QUEUES_DELAYED: Report[DelayedMatches] = Report("queues.delayed")
+"""The jobs beside the log that contain one of the option `needles`."""
 
 MEMORY: Report[MemoryReport] = Report("memory")
 PERMISSION: Report[None] = Report("permission")

@@ -6,6 +6,7 @@
 * The jobs that a report on a queue loads count for the client's quota to consume.
 * Where an open transaction begins, and which dead letters were resent or dismissed, needs Read on the topic.
 * `group.hidden_retries` has names and counts of the retry topics of a group, with Read on their source.
+* `groups.progress` and `queues.delayed` omit the topics that the client may not read.
 * The report `principal` is the name of the client itself, and needs no permission.
 * The report `permission` fails if the client lacks the permission that it names. Commands ask before their changes.
 """
@@ -74,7 +75,7 @@ PERMISSIONS = {
     "memory": None,
 }
 """The permission on `name` for a report, or for all that begin with a word. None: the report has no name."""
-JOB_REPORTS = frozenset({"queue", "queue.jobs", "queues", "topic.work"})
+JOB_REPORTS = frozenset({"queue", "queue.jobs", "queues", "queues.delayed", "groups.progress", "topic.work"})
 """The reports that load jobs. Only a few of one user run at a time, and they count for the quota to consume."""
 
 

@@ -1,0 +1,259 @@
+"""A report about how far each group has come with some records. `redbroker trace` shows it.
+
+The modules of jobs are imported only when a report needs them. Otherwise, each worker and command would load pydantic.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping, Sequence
+from typing import TYPE_CHECKING, Literal, NamedTuple, TypedDict
+
+import orjson
+
+from redbroker.base.errors import UsageError
+from redbroker.base.retry_topics import list_retry_stems
+from redbroker.base.types import split_into_chunks
+from redbroker.engine.groups.group_types import find_partition_owners
+from redbroker.engine.metadata.configs import DLQ, default_dlq_name, queue_of
+from redbroker.engine.shares.delayed import RecordLocation
+from redbroker.machines.share_group import ShareGroup
+from redbroker.security.permissions import Permission
+
+if TYPE_CHECKING:
+    from redbroker.admin.reports import ReportRequest
+    from redbroker.engine import Engine
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.shares.results import StoredJob
+    from redbroker.machines.group import Group
+
+RECORDS_MAX = 500
+"""The most records that one request can name."""
+AT_ONCE = 50
+ERROR_CHARACTERS_MAX = 1_000
+
+ShareState = Literal["waiting", "running", "retrying", "finished", "succeeded", "failed", "cancelled"]
+"""Only a job with a stored result is known to have "succeeded" or "failed". Others are "finished" in both cases."""
+
+
+class NamedRecord(NamedTuple):
+    """A record that a request asks about. `job_id` is empty unless it is a job with an id in its headers."""
+
+    topic: str
+    partition: int
+    offset: int
+    job_id: str
+
+
+class ShareRecordRow(TypedDict):
+    """What a share group has done with one record."""
+
+    partition: int
+    offset: int
+    state: ShareState
+    attempts: int
+    due_ms: int | None
+    error: str
+
+
+class ProgressRow(TypedDict):
+    """How far one group has come in one topic."""
+
+    group: str
+    topic: str
+    kind: Literal["consumer", "share", "queue"]
+    members: int
+    is_paused: bool
+    commits: list[tuple[str, int, int]]
+    """Topic, partition and offset, also in its retry topics. In a response of a worker, each is a list."""
+    has_hidden_retries: bool
+    """Whether the reader may not read one of its retry topics."""
+    dead_letter_topic: str | None
+    """That of a share group: None if it has none, and empty if the reader may not read it."""
+    records: list[ShareRecordRow]
+    """The requested records, if it is a share group."""
+
+
+class Progress(TypedDict):
+    """The rows of all groups that the reader may see."""
+
+    rows: list[ProgressRow]
+    reads_all_topics: bool
+    """Whether the reader has the permission to read topics of any name."""
+
+
+async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
+    """Return a row for each group that reads the topic of a record in the option `records`, a JSON list.
+
+    Records of topics that the reader may not read are ignored. Raises `UsageError` for a wrong option.
+    """
+    await engine.topics.reload()
+    records_by_topic: dict[Topic, list[NamedRecord]] = {}
+    for record in _parse_records(request.options.get("records", "")):
+        topic = engine.topics.get(record.topic)
+        if topic and request.allows(Permission.READ_TOPIC, topic.name) and 0 <= record.partition < topic.partitions:
+            records_by_topic.setdefault(topic, []).append(record)
+    names = sorted(group.name for group in await engine.groups.list() if request.sees_group(group.name))
+    rows: list[ProgressRow] = []
+    for chunk in split_into_chunks(names, AT_ONCE):
+        for group_rows in await asyncio.gather(
+            *(_load_rows(engine, name, records_by_topic, request) for name in chunk)
+        ):
+            rows += group_rows
+    return {"rows": rows, "reads_all_topics": request.allows(Permission.READ_TOPIC, "*")}
+
+
+def _parse_records(option: str) -> list[NamedRecord]:
+    """Parse the option `records`. Raises `UsageError` unless it is a list of up to `RECORDS_MAX` valid records."""
+    error = UsageError(f"the option records is a list of up to {RECORDS_MAX} [topic, partition, offset, job id]")
+    try:
+        records = [NamedRecord(*fields) for fields in orjson.loads(option)]
+    except (ValueError, TypeError):
+        raise error from None
+    has_right_types = all([type(field) for field in record] == [str, int, int, str] for record in records)
+    if not has_right_types or len(records) > RECORDS_MAX:
+        raise error
+    return records
+
+
+async def _load_rows(
+    engine: Engine, name: str, records_by_topic: Mapping[Topic, Sequence[NamedRecord]], request: ReportRequest
+) -> list[ProgressRow]:
+    """Return the rows of one group: one for each of these topics that it reads."""
+    group = await engine.groups.get(name)
+    if group is None:
+        return []
+    if not isinstance(group, ShareGroup):
+        return await _load_consumer_rows(engine, name, group, records_by_topic.keys(), request)
+    rows = []
+    for topic, records in records_by_topic.items():
+        if topic.name in group.read_topics:
+            row = await _load_share_row(engine, name, group, topic, records, request)
+            rows.append(row)
+    return rows
+
+
+async def _load_consumer_rows(
+    engine: Engine, name: str, group: Group, topics: Collection[Topic], request: ReportRequest
+) -> list[ProgressRow]:
+    """Return a row for each of these topics in which a group has committed, or of which a member has a partition."""
+    commits = await engine.offsets.fetch(name)
+    read_topics = {partition.topic for partition in commits}
+    read_topics |= {key.rpartition(":")[0] for key in find_partition_owners(group)}
+    rows: list[ProgressRow] = []
+    for topic in topics:
+        if topic.name not in read_topics:
+            continue
+        retry_topics = select_retry_topics_of(topic.name, name, engine.topics.all())
+        readable_topics = {retry for retry in retry_topics if request.allows(Permission.READ_TOPIC, retry)}
+        offsets = [
+            (topic_name, partition, commit.offset)
+            for (topic_name, partition), commit in commits.items()
+            if topic_name == topic.name or topic_name in readable_topics
+        ]
+        rows.append(
+            {
+                "group": name,
+                "topic": topic.name,
+                "kind": "consumer",
+                "members": len(group.members),
+                "is_paused": False,
+                "commits": offsets,
+                "has_hidden_retries": len(readable_topics) < len(retry_topics),
+                "dead_letter_topic": None,
+                "records": [],
+            }
+        )
+    return rows
+
+
+def select_retry_topics_of(topic: str, group: str, names: Collection[str]) -> list[str]:
+    """Return those of `names` in which records of a topic wait for their next attempt in a group."""
+    stems = list_retry_stems(topic, group)
+    return [name for name in names if name.rpartition(".retry-")[0] in stems]
+
+
+async def _load_share_row(
+    engine: Engine, name: str, group: ShareGroup, topic: Topic, records: Sequence[NamedRecord], request: ReportRequest
+) -> ProgressRow:
+    """Return the row of a share group, with the state of each of these records."""
+    now_ms = await engine.delayed.now_ms(topic)
+    record_rows: list[ShareRecordRow] = []
+    for chunk in split_into_chunks(records, AT_ONCE):
+        record_rows += await asyncio.gather(*(_load_record(engine, name, topic, record, now_ms) for record in chunk))
+    dead_letter_topic = _find_dead_letter_topic(engine, name)
+    if dead_letter_topic and not request.allows(Permission.READ_TOPIC, dead_letter_topic):
+        dead_letter_topic = ""
+    return {
+        "group": name,
+        "topic": topic.name,
+        "kind": "queue" if name in (topic.name, queue_of(topic.name)) else "share",
+        "members": len(group.members),
+        "is_paused": engine.topics.configs.is_paused(name),
+        "commits": [],
+        "has_hidden_retries": False,
+        "dead_letter_topic": dead_letter_topic,
+        "records": record_rows,
+    }
+
+
+def _find_dead_letter_topic(engine: Engine, group: str) -> str | None:
+    """Return the name of the topic for the dead letters of a share group, or None if it has none."""
+    configs = engine.topics.configs.get_group_configs(group)
+    if configured_name := configs.get(DLQ) or configs.get("errors.deadletterqueue.topic.name"):
+        return configured_name
+    # A service may lack the permission to store the configs of its queue.
+    default_name = default_dlq_name(group)
+    return default_name if engine.topics.get(default_name) else None
+
+
+async def _load_record(engine: Engine, group: str, topic: Topic, record: NamedRecord, now_ms: int) -> ShareRecordRow:
+    """Load what a share group has done with one record."""
+    from redbroker.jobs.activity import build_record_key
+    from redbroker.jobs.listing import classify_in_flight
+    from redbroker.jobs.records import GENERATED_ID
+
+    _, partition, offset, job_id = record
+    row = ShareRecordRow(partition=partition, offset=offset, state="waiting", attempts=0, due_ms=None, error="")
+    # The ranges in flight come first. In the other order, a job that ends between the two reads would seem to wait.
+    held_ranges = await engine.shares.of(topic, partition, group).load_held_ranges(offset, count=0)
+    status, _ = await engine.delayed.find(RecordLocation(topic, partition, id="", offset=offset), group)
+    if status == "cancelled":
+        row["state"] = "cancelled"
+    elif status != "unfinished":
+        row["state"] = "finished"
+    elif held_ranges:
+        [held] = held_ranges
+        in_flight_state = classify_in_flight(held, now_ms)
+        row["attempts"] = held.attempts
+        if in_flight_state == "running":
+            row["state"] = "running"
+        elif in_flight_state == "retrying":
+            row["state"] = "retrying"
+            row["due_ms"] = held.due_ms
+        key = build_record_key(topic, partition, offset)
+        errors = await engine.activity.read(group, "errors", [key])
+        if key in errors:
+            row["error"] = errors[key].text.decode(errors="replace")
+    if row["state"] != "running" and GENERATED_ID.fullmatch(job_id):
+        # A job that was cancelled by its unique key stays in the log, and only its id is marked.
+        status_by_id, _ = await engine.delayed.find(RecordLocation(topic, partition, job_id), group)
+        if status_by_id == "cancelled":
+            row["state"] = "cancelled"
+        job = await engine.results.read(job_id, queue=group)
+        if job is not None and job.queue == group:
+            _add_result(row, job)
+    return row
+
+
+def _add_result(row: ShareRecordRow, job: StoredJob) -> None:
+    """Change the row of a job with `result=` to say how it has ended, if its stored state shows that."""
+    is_finished = row["state"] == "finished"
+    if is_finished and job.value is not None and not job.value.startswith(b"!"):
+        row["state"] = "succeeded"
+    elif job.cancel and job.has_ended:
+        row["state"] = "cancelled"
+    elif is_finished and job.value is not None:
+        row["state"] = "failed"
+        row["attempts"] = job.attempt
+        row["error"] = job.value[1 : 1 + ERROR_CHARACTERS_MAX].decode(errors="replace")  # after the `!`

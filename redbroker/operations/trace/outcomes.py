@@ -1,0 +1,143 @@
+"""Decides what became of a record in a group, from its stored copies and the group's progress. There is no I/O here.
+
+A copy is open for a group if the group has not finished it, or if it is an open dead letter. The newest open copy gives
+the state. Without one, the newest closed dead letter does. Without that, the record is done.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING
+
+from redbroker.app.jobs.job_results import encode_error, has_succeeded
+from redbroker.operations.trace.lines import Outcome
+
+if TYPE_CHECKING:
+    from redbroker.admin.reports.progress import ShareRecordRow
+    from redbroker.engine.log.dead_letter_marks import DeadLetterState
+    from redbroker.operations.trace.copies import Copy
+    from redbroker.operations.trace.lines import RecordPosition
+
+NO_DEAD_LETTERS = "It has ended, but may have failed: the group keeps no dead letters."
+HANDLED_AGAIN = "The group has handled it again since, but this dead letter is still open."
+
+
+@dataclass(slots=True)
+class GroupProgress:
+    """How far one group has come in one topic, and in its retry topics."""
+
+    group: str
+    kind: str = "consumer"
+    """`consumer`, `share` or `queue`."""
+    idle_reason: str = ""
+    """A sentence that says why the group handles nothing now, or nothing."""
+    commits: Mapping[tuple[str, int], int] = field(default_factory=dict)
+    """By topic and partition."""
+    share_records: Mapping[tuple[int, int], ShareRecordRow] = field(default_factory=dict)
+    """By partition and offset."""
+    keeps_dead_letters: bool = True
+    """False for a share group that finishes a failed record without a copy. A consumer stops at such a record."""
+    has_deleted_repairs: bool = False
+    """Whether records that were sent to only this group are finished and deleted."""
+    doubt: str = ""
+    """A sentence that says why a retry or dead letter may have been missed, or nothing."""
+
+
+def decide_outcome(
+    progress: GroupProgress, copies: Sequence[Copy], letter_states: Mapping[RecordPosition, DeadLetterState]
+) -> Outcome:
+    """Return what became of a record in a group. `copies` are all known ones of the record, also of other groups."""
+    own_copies = [copy for copy in copies if copy.kind in ("original", "resent") or copy.group == progress.group]
+    own_copies.sort(key=_rank_by_age)
+    letters = [copy for copy in own_copies if copy.kind == "dead letter"]
+    deliveries = [copy for copy in own_copies if copy.kind != "dead letter"]
+    open_letters = [letter for letter in letters if letter_states[letter.position] == "open"]
+    unfinished = [copy for copy in deliveries if not _is_finished(progress, copy)]
+    newest_open = max([*unfinished, *open_letters], key=_rank_by_age, default=None)
+
+    if newest_open is None and letters:
+        outcome = _describe_closed(progress, letters[-1], letter_states[letters[-1].position], deliveries)
+    elif newest_open is None:
+        outcome = _describe_finished(progress, deliveries)
+    elif newest_open.kind == "dead letter":
+        detail = HANDLED_AGAIN if not unfinished and _has_repair_after(newest_open, deliveries) else ""
+        outcome = Outcome(progress.group, "dead", newest_open.attempts, newest_open.error, detail=detail)
+    else:
+        outcome = _describe_unfinished(progress, newest_open)
+
+    if progress.doubt and newest_open is None and outcome.state in ("done", "resent", "dismissed"):
+        outcome = replace(outcome, state="unknown", detail=progress.doubt)
+    if letters:
+        outcome = replace(outcome, dead_letter=(open_letters or letters)[-1].position)
+    has_original = any(copy.kind == "original" for copy in deliveries)
+    return replace(outcome, can_rerun=progress.kind == "consumer" and has_original and not unfinished)
+
+
+def _rank_by_age(copy: Copy) -> tuple[bool, int, int, int]:
+    """Return a sort key that puts older copies first. The original is the oldest, whatever timestamp it was given."""
+    return copy.kind != "original", copy.record.timestamp, copy.attempts, copy.position.offset
+
+
+def _is_finished(progress: GroupProgress, copy: Copy) -> bool:
+    """Return whether the group needs no further attempt at this copy. It may have stored another one."""
+    topic, partition, offset = copy.position
+    if offset < 0:
+        return False
+    if progress.kind == "consumer":
+        return offset < progress.commits.get((topic, partition), 0)
+    row = progress.share_records.get((partition, offset))
+    return row is not None and row["state"] not in ("waiting", "running", "retrying")
+
+
+def _has_repair_after(letter: Copy, deliveries: Sequence[Copy]) -> bool:
+    """Return whether the record was resent or run again after it became this dead letter."""
+    return any(copy.is_repair and copy.record.timestamp > letter.record.timestamp for copy in deliveries)
+
+
+def _describe_unfinished(progress: GroupProgress, copy: Copy) -> Outcome:
+    """Return the outcome of a record whose newest open copy is one that the group has not finished."""
+    waiting = Outcome(progress.group, "waiting", detail=progress.idle_reason)
+    if copy.kind == "retry" and copy.attempts:
+        return replace(
+            waiting, state="retrying", attempts=copy.attempts, error=copy.error, due_ms=copy.due_ms, retry=copy.position
+        )
+    if copy.kind == "retry":
+        return replace(waiting, retry=copy.position)
+    if copy.due_ms:
+        return replace(waiting, state="delayed", due_ms=copy.due_ms)
+    row = progress.share_records.get((copy.position.partition, copy.position.offset))
+    if row is None or row["state"] == "waiting":
+        return waiting
+    if row["state"] == "running":
+        return Outcome(progress.group, "running", row["attempts"], row["error"])
+    return replace(waiting, state="retrying", attempts=row["attempts"], error=row["error"], due_ms=row["due_ms"])
+
+
+def _describe_closed(
+    progress: GroupProgress, letter: Copy, letter_state: DeadLetterState, deliveries: Sequence[Copy]
+) -> Outcome:
+    """Return the outcome of a record that has no open copy, and whose newest dead letter is resent or dismissed."""
+    if _has_repair_after(letter, deliveries):
+        return _describe_finished(progress, deliveries)
+    if letter_state == "dismissed":
+        return Outcome(progress.group, "dismissed", letter.attempts, letter.error)
+    if progress.has_deleted_repairs:
+        return Outcome(progress.group, "done")
+    return Outcome(progress.group, "resent", letter.attempts, letter.error)
+
+
+def _describe_finished(progress: GroupProgress, deliveries: Sequence[Copy]) -> Outcome:
+    """Return the outcome of a record whose copies are all finished, and whose last one has left no dead letter."""
+    if progress.kind == "consumer" or not deliveries:
+        return Outcome(progress.group, "done")
+    _, partition, offset = deliveries[-1].position
+    row = progress.share_records[partition, offset]
+    if row["state"] == "cancelled":
+        return Outcome(progress.group, "cancelled")
+    # A job whose return value cannot be stored has an error as its result, although it has succeeded.
+    if row["state"] == "failed" and not has_succeeded(encode_error(row["error"])):
+        return Outcome(progress.group, "dead", row["attempts"], row["error"])
+    if row["state"] == "finished" and not progress.keeps_dead_letters:
+        return Outcome(progress.group, "unknown", detail=NO_DEAD_LETTERS)
+    return Outcome(progress.group, "done")

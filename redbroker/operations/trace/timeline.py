@@ -1,0 +1,97 @@
+"""Turns the records that a search has found into a time line, with what became of each of them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.metadata.configs import queue_of
+from redbroker.jobs.listing import describe_call
+from redbroker.operations.trace.copies import classify_record
+from redbroker.operations.trace.delayed_jobs import find_delayed_copies
+from redbroker.operations.trace.evidence import NO_MEMBERS, Evidence, load_evidence
+from redbroker.operations.trace.lines import Line, Timeline
+from redbroker.operations.trace.outcomes import GroupProgress, decide_outcome
+
+if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
+    from redbroker.operations.trace.copies import Copy, Original
+    from redbroker.operations.trace.search import Search
+
+OLD_WORKER_NOTE = "The worker is too old to say what became of these records. Fix: update it."
+HIDDEN_TOPICS_NOTE = (
+    "This shows only the topics and groups that you may see. A record whose dead letter is in another topic seems done."
+)
+
+
+async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable[[str], bool]) -> Timeline:
+    """Return the time line of the records that a search has found so far. Raises KafkaError.
+
+    This looks for their retries and dead letters itself, so the search need not be complete. It also adds the
+    matching jobs that are delayed.
+
+    Groups are left out unless `cluster.caller` sees them. `may_read` says whether the user may read a topic, as for
+    `open_search`.
+    """
+    topics = cluster.get_topics()
+    copies = [
+        classify_record(topics[found.topic], found.partition, found.record)
+        for found in search.found
+        if found.topic in topics
+    ]
+    try:
+        delayed = await find_delayed_copies(cluster, search.query, search.progress.ends, may_read)
+        evidence = await load_evidence(cluster, copies + delayed.copies, may_read)
+    except KafkaError as error:
+        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
+            raise
+        lines = [Line(copy.position, copy.record, copy.position, copy.record.timestamp) for copy in copies]
+        return Timeline(sorted(lines, key=_rank_by_time), [OLD_WORKER_NOTE])
+    copies_by_original: defaultdict[Original, list[Copy]] = defaultdict(list)
+    for copy in evidence.copies:
+        copies_by_original[copy.original].append(copy)
+    lines = [_build_line(related, evidence, cluster.caller.sees_group) for related in copies_by_original.values()]
+    notes = [f"Not all delayed jobs of {name} were searched." for name in delayed.unfinished_topics]
+    if not evidence.reads_all_topics:
+        notes.append(HIDDEN_TOPICS_NOTE)
+    return Timeline(sorted(lines, key=_rank_by_time), notes)
+
+
+def _rank_by_time(line: Line) -> tuple[int, str, int, int]:
+    return line.timestamp_ms, *line.origin
+
+
+def _build_line(copies: Sequence[Copy], evidence: Evidence, sees_group: Callable[[str], bool]) -> Line:
+    """Return the line for all known copies of one record."""
+    shown = min(copies, key=lambda copy: (copy.kind != "original", copy.record.timestamp))
+    timestamp_ms, origin, delayed_id = shown.original
+    groups = dict(evidence.progress.get(origin.topic, {}))
+    if not any(copy.kind in ("original", "resent") for copy in copies):
+        # The original may be deleted, or be another record than the copies say. So they speak only for their groups.
+        groups = {copy.group: groups[copy.group] for copy in copies if copy.group in groups}
+    outcomes = [decide_outcome(progress, copies, evidence.letter_states) for progress in groups.values()]
+    for group in {copy.group for copy in copies if copy.kind == "dead letter"} - groups.keys():
+        if sees_group(group):
+            letters = [copy for copy in copies if copy.kind == "dead letter"]
+            outcomes.append(decide_outcome(GroupProgress(group), letters, evidence.letter_states))
+    queue = next((progress.group for progress in groups.values() if progress.kind == "queue"), "")
+    if delayed_id and not queue:  # no process of its queue has started yet, so it has no group
+        queue = queue_of(origin.topic)
+        outcomes.append(decide_outcome(GroupProgress(queue, "queue", NO_MEMBERS), copies, evidence.letter_states))
+    job_id = ""
+    function = None
+    if queue:
+        job_id = delayed_id or str(origin)
+        function, _ = describe_call(shown.record.value)
+    return Line(
+        position=shown.position,
+        record=shown.record,
+        origin=origin,
+        timestamp_ms=timestamp_ms,
+        outcomes=tuple(sorted(outcomes, key=lambda outcome: outcome.group)),
+        queue=queue,
+        job_id=job_id,
+        function=function or "",
+    )
