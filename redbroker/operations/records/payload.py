@@ -18,7 +18,7 @@ from redbroker.wire.record_set import Record, decode_records, read_varint
 from redbroker.wire.records import read_header, read_payload
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Iterable, Iterator
 
     from redbroker.engine.log.log import StoredBatch
     from redbroker.wire.records import BatchHeader
@@ -94,9 +94,17 @@ class Payload:
         for index in range(first_index, record_count, RECORDS_AT_ONCE):
             yield from self._decode_slice(index, min(RECORDS_AT_ONCE, record_count - index))
 
+    def decode_all(self) -> Iterable[Record]:
+        """Decode all records; those of a large batch only as far as they are consumed. Raises KafkaError if damaged."""
+        if self.header.count <= RECORDS_AT_ONCE:
+            return self._decode(self.data, self.header.count)
+        return self.decode_from(self.stored.base_offset)
+
     def _decode_slice(self, first_index: int, count: int) -> list[Record]:
         """Decode `count` records, beginning at an index in the batch."""
-        data = self.data[self.starts[first_index] : self.starts[first_index + count]]
+        return self._decode(self.data[self.starts[first_index] : self.starts[first_index + count]], count)
+
+    def _decode(self, data: bytes, count: int) -> list[Record]:
         base_offset = self.stored.base_offset
         first_ms = self.header.first_timestamp
         plain_record_shape = (Record, (), ())  # no extra fields before the offset, or after the headers

@@ -16,6 +16,8 @@ if TYPE_CHECKING:
 
 CODEC_AT = ATTRIBUTES_AT + 1
 """The second byte of the attributes has the codec."""
+SINGLE_DECODE_COST = 4
+"""Finding and decoding one record takes as long as so many records that are decoded together."""
 RECORDS_MAX = 2_000_000
 """Batches with more records are not searched: only finding where each record begins would take over a second."""
 
@@ -34,15 +36,21 @@ def select_candidates(batches: Sequence[StoredBatch], needles: Sequence[bytes]) 
 
 
 def iter_candidates(stored: StoredBatch, matcher: Matcher, bytes_max: int) -> Iterator[Record]:
-    """Yield the records of a batch whose bytes contain a needle, in the order of their offsets.
+    """Yield the records of a batch that may match, in the order of their offsets.
 
     Raises KafkaError if the batch is damaged, or decompresses to more than `bytes_max`.
     """
     if read_header(stored.batch).control:
         return
     payload = Payload.decompress(stored, bytes_max, RECORDS_MAX)
+    needles = [needle for needle in matcher.needles if needle in payload.data]
+    if not needles:
+        return
+    if any(payload.data.count(needle) * SINGLE_DECODE_COST > payload.header.count for needle in needles):
+        yield from payload.decode_all()
+        return
     indexes = set()
-    for needle in matcher.needles:
+    for needle in needles:
         hit = payload.data.find(needle)
         while hit >= 0:
             index = bisect_right(payload.starts, hit) - 1

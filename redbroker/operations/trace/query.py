@@ -20,6 +20,10 @@ VALUE_CHARS_MAX = 1_000
 OWN_HEADER_PREFIXES = ("redbroker-", "rb-", "__")
 """Headers with attempts, offsets and schema ids, whose numbers would be mistaken for the number of an order."""
 TRACE_HEADER = "traceparent"
+TRACE_ID = slice(3, 35)
+"""The header is `00-TRACE_ID-SPAN_ID-FLAGS`."""
+PROTOBUF_KEY = b"\x00\x0a"
+"""How a key in Protobuf begins: it is the first message of its schema, whose field 1 is a string."""
 WORD_BYTE = rb"[0-9A-Za-z_\x80-\xff-]"
 """With the hyphen, because otherwise 1042 would be found in many UUIDs."""
 INTEGER = re.compile(r"0|-?[1-9][0-9]{0,18}")
@@ -79,8 +83,7 @@ class Matcher:
             self.likely_keys.add(b'"%s"' % self._text)  # the SDK stores a `UUID` as JSON
         self._keys = {self._text, *json_strings, *binary_ids}
         self.needles = _drop_redundant(spellings | binary_ids | avro_numbers)
-        self._schema_keys = {self._text, *json_strings, avro_string, *avro_numbers}
-        self._protobuf_key_end = b"\x0a" + protobuf_string  # 0x0a begins field 1, if it is a string
+        self._schema_keys = (self._text, *json_strings, avro_string, *avro_numbers, PROTOBUF_KEY + protobuf_string)
         self._schema_strings = (avro_string, protobuf_string)
         words = [
             b"%s(?<!%s%s)(?!%s)" % (escaped, WORD_BYTE, escaped, WORD_BYTE) for escaped in map(re.escape, spellings)
@@ -90,27 +93,23 @@ class Matcher:
 
     def locate(self, record: Record) -> str | None:
         """Return where a record has the value: `key`, `header NAME` or `value`. Return None if it does not."""
-        if record.key in self._keys or self._is_schema_key(_strip_schema_id(record, "key")):
+        # For a short value such as 7, this runs for most records. So the common cases need no further call.
+        key = record.key
+        if key and (key in self._keys or (key.endswith(self._schema_keys) and self._has_schema_key(record))):
             return "key"
         for name, data in record.headers:
-            if data and self._is_in_header(name, data):
+            if name == TRACE_HEADER:
+                if data and self._text in (data, data[TRACE_ID]):
+                    return f"header {name}"
+            elif data and (data in self._keys or self._find_word(data)) and not name.startswith(OWN_HEADER_PREFIXES):
                 return f"header {name}"
         if self._in_values and record.value and self._is_in_value(record):
             return "value"
         return None
 
-    def _is_schema_key(self, data: bytes | None) -> bool:
-        """Return whether the bytes after a schema id are the value in Avro, JSON Schema or Protobuf."""
-        if data is None:
-            return False
-        first_message = b"\x00"  # Protobuf's bytes begin with the index of their message in the schema
-        return data in self._schema_keys or data == first_message + self._protobuf_key_end
-
-    def _is_in_header(self, name: str, data: bytes) -> bool:
-        """Return whether a header is the value or has it as a word, or is a `traceparent` with this trace id."""
-        if name == TRACE_HEADER and data.split(b"-")[1:2] == [self._text]:
-            return True
-        return bool(data in self._keys or self._find_word(data)) and not name.startswith(OWN_HEADER_PREFIXES)
+    def _has_schema_key(self, record: Record) -> bool:
+        """Return whether the key of a record has a schema id, and is the value in Avro, JSON Schema or Protobuf."""
+        return _strip_schema_id(record, "key") in self._schema_keys
 
     def _is_in_value(self, record: Record) -> bool:
         """Return whether the value of a record has the word, or has a schema and a field with exactly this string."""
