@@ -121,6 +121,17 @@ def outbox(contender: Contender, sizes: Sizes) -> Samples:
     return {name: Sample(value) for name, value in found.items()}
 
 
+def trace(contender: Contender, sizes: Sizes) -> Samples:
+    """Trace a key through 50 topics, whose batches have 100 records, or only one."""
+    batched, _ = direct("trace", contender, records=sizes.records_100, batch_records=100)
+    single, _ = direct("trace", contender, records=sizes.records_100, batch_records=1)
+    return {
+        "trace": Sample(batched["finished_s"]),
+        "trace_single_found": Sample(single["found_s"]),
+        "trace_single": Sample(single["finished_s"]),
+    }
+
+
 BOTH = (BASELINE, "valkey")
 ALL = (
     Workload(sdk_produce, ("sdk_produce_100", "sdk_produce_1k"), BOTH),
@@ -131,6 +142,7 @@ ALL = (
     Workload(job_functions, ("job_functions", "job_functions_send")),
     Workload(own_process, ("jobs_own_process",)),
     Workload(outbox, ("outbox_events", "outbox_p99")),
+    Workload(trace, ("trace", "trace_single_found", "trace_single")),
     *map(streams, ("map", "count", "window")),
     Workload(streams_takeover, ("streams_takeover",), once=True),
 )
