@@ -143,8 +143,12 @@ class Rerun(NamedTuple):
     route: Route
     record: Record
     origin: History
-    position: str
-    """Where the record is, as `orders:0:17`."""
+    partition: int
+
+    @property
+    def position(self) -> str:
+        """Where the record is, as `orders:0:17`."""
+        return format_record_position(self.route.source, self.partition, self.record.offset)
 
 
 async def plan_rerun(cluster: Cluster, group: str, topic: Topic, partition: int, offset: int) -> Rerun:
@@ -160,7 +164,7 @@ async def plan_rerun(cluster: Cluster, group: str, topic: Topic, partition: int,
     if record is None:
         raise UsageError(f"There is no record {position}.")
     origin = parse_origin(ConsumerRecord(topic.name, partition, *record))
-    return Rerun(route, record, origin, position)
+    return Rerun(route, record, origin, partition)
 
 
 async def _read_record(cluster: Cluster, topic: Topic, partition: int, offset: int) -> Record | None:
@@ -188,5 +192,6 @@ async def rerun(cluster: Cluster, connection: Connection | None, plan: Rerun) ->
     else:
         producer = Producer(connection, delivery_timeout_ms=DELIVERY_TIMEOUT_MS)
     await create_rerun_topic(cluster, route)
-    async with producer, cluster.caller.audit_block("rerun record", group=route.group, record=plan.position):
+    position = {"topic": route.source, "partition": str(plan.partition), "offset": str(plan.record.offset)}
+    async with producer, cluster.caller.audit_block("rerun record", group=route.group, **position):
         await append_rerun(producer, route, plan.record, plan.origin)

@@ -1,0 +1,183 @@
+"""A record goes to one group alone. If that group would not read it, the command refuses, or says that it waits."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
+from typing import Any
+
+import pytest
+from anyio.from_thread import BlockingPortal, start_blocking_portal
+
+from redbroker import Consumer, Context, RedBroker, Retry
+from redbroker.base.retry_topics import format_group_retry_topic
+from redbroker.operations.dead_letters import siblings
+from tests.support.teams import Commands, Teams, running_teams
+from tests.support.waiting import until
+
+
+@pytest.fixture(scope="module")
+def teams(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Teams]:
+    with running_teams(tmp_path_factory.mktemp("teams")) as teams:
+        yield teams
+
+
+class Service:
+    """One subscription. It notes the value, origin and attempt of each call."""
+
+    def __init__(self, teams: Teams, topic: str, group: str, *, has_login: bool = False, **options: Any) -> None:
+        if has_login:
+            self.app = RedBroker(
+                f"kafka://{teams.servers.addresses['sasl_ssl']}",
+                kafka_username="alice",
+                kafka_password_file=teams.file("alice", "alice-secret\n"),
+                kafka_tls_ca_file=teams.servers.authority.ca,
+            )
+        else:
+            self.app = RedBroker(teams.storage.url)
+        self.calls: list[tuple[bytes, str, int]] = []
+
+        @self.app.topic(topic).subscribe(group=group, **options)
+        async def handle(value: bytes, ctx: Context) -> None:
+            self.calls.append((value, f"{ctx.origin.topic}:{ctx.origin.offset}", ctx.attempt))
+
+    def wait_for_calls(self, count: int) -> None:
+        asyncio.run(until(lambda: len(self.calls) >= count))
+
+
+@contextmanager
+def running(client: AbstractAsyncContextManager[Any]) -> Iterator[BlockingPortal]:
+    """Run an app or a consumer in another thread during the block, because commands need the main thread."""
+    with start_blocking_portal() as portal, portal.wrap_async_context_manager(client):
+        yield portal
+
+
+def create_with_record(teams: Teams, topic: str) -> None:
+    teams.redis.out(f"topic create {topic} -p 1")
+    teams.redis.out(f"produce {topic} --file", teams.file("record", "tea\n"))
+
+
+def bury(teams: Teams, dlq: str, topic: str, *groups: str) -> None:
+    """Write a dead letter of the record `topic:0:0` for each group."""
+    for group in groups:
+        headers = ["attempt=3", f"origin={topic}/0/0/1700000000000", f"group={group}", "cause=ValueError: no"]
+        options = [f"-Hredbroker-{header}" for header in headers]
+        teams.redis.out(f"produce {dlq} -p 0 --file", teams.file("record", "tea\n"), *options)
+
+
+def succeed(commands: Commands, line: str, *more: str) -> str:
+    """Run a command that must succeed, and return its output and its notes."""
+    result = commands(line, *more)
+    assert result.code == 0, result
+    return result.out + result.err
+
+
+def test_a_login_reruns_and_repairs_for_one_group(teams: Teams) -> None:
+    create_with_record(teams, "a.orders")
+    bury(teams, "a.dead", "a.orders", "a.billing")
+    alice = teams.user("alice")
+    billing = Service(teams, "a.orders", "a.billing", has_login=True)
+    with running(billing.app):
+        billing.wait_for_calls(1)
+        topics = succeed(teams.redis, "topic list --format json")
+        assert "inbox" in succeed(alice, "group rerun a.billing a.orders 0:0 --dry-run")
+        preview = succeed(alice, "dlq resend a.dead --all --only-failed-group --dry-run")
+        assert "1 to the group a.billing" in preview
+        assert "permission" in teams.user("bob").error("group rerun a.billing a.orders 0:0 --yes")
+        assert "no record a.orders:0:1" in alice.error("group rerun a.billing a.orders 0:1 --yes")
+        assert "no record a.orders:7:0" in alice.error("group rerun a.billing a.orders 7:0 --yes")
+        assert "retry-0" not in topics + succeed(teams.redis, "topic list --format json")
+
+        succeed(alice, "group rerun a.billing a.orders 0:0 --yes")
+        billing.wait_for_calls(2)
+        correction = teams.file("correction", "milk")
+        succeed(alice, "dlq resend a.dead 0:0 --only-failed-group --yes --value", correction)
+        billing.wait_for_calls(3)
+    assert billing.calls == [(value, "a.orders:0", 1) for value in (b"tea", b"tea", b"milk")]
+    assert succeed(teams.redis, "consume a.orders") == "tea\n"
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_a_service_on_the_topic_of_another_team_gets_a_topic_that_it_may_read(teams: Teams, attempts: int) -> None:
+    topic = f"b.stock{attempts}"
+    group = f"a.shop{attempts}"
+    create_with_record(teams, topic)
+    succeed(teams.redis, f"acl add alice -o read --topic {topic}")
+    shop = Service(teams, topic, group, has_login=True, retry=Retry(attempts=attempts))
+    with running(shop.app):
+        shop.wait_for_calls(1)
+        # The owner of the topic may not write to the prefix of the group.
+        succeed(teams.redis, f"acl add bob -o describe --group {group}")
+        assert "Write Topic" in teams.user("bob").error(f"group rerun {group} {topic} 0:0 --yes")
+        output = succeed(teams.redis, f"group rerun {group} {topic} 0:0 --yes")
+        assert format_group_retry_topic(topic, group, attempt=0) in output
+        shop.wait_for_calls(2)
+
+
+def test_a_service_that_may_read_no_retry_topic_is_refused(teams: Teams) -> None:
+    create_with_record(teams, "b.prices")
+    succeed(teams.redis, "acl add alice -o read --topic b.prices --group guest")
+    guest = Service(teams, "b.prices", "guest", has_login=True)
+    with running(guest.app):
+        guest.wait_for_calls(1)
+        assert "-o read --topic b.prices.guest.retry-0" in teams.redis.error("group rerun guest b.prices 0:0 --yes")
+
+
+def test_a_record_waits_for_a_stopped_service_that_begins_at_the_end(teams: Teams) -> None:
+    create_with_record(teams, "visits")
+    first = Service(teams, "visits", "count")
+    with running(first.app):
+        first.wait_for_calls(1)
+    bury(teams, "visits.dlq", "visits", "count")
+    waits = "Records wait in visits.count.retry-0"
+    assert waits in succeed(teams.redis, "group rerun count visits 0:0 --yes")
+    assert waits in succeed(teams.redis, "dlq resend visits.dlq --all --only-failed-group --yes")
+    second = Service(teams, "visits", "count", auto_offset_reset="latest")
+    with running(second.app):
+        second.wait_for_calls(2)
+    assert second.calls == [(b"tea", "visits:0", 1)] * 2
+
+
+def test_dead_letters_stay_open_if_their_group_would_not_read_them(teams: Teams) -> None:
+    create_with_record(teams, "clicks")
+    create_with_record(teams, "views")
+    bury(teams, "clicks.dlq", "clicks", "plain", "gone", "viewer", "")
+    viewer = Service(teams, "views", "viewer")
+    consumer = Consumer("clicks", storage=teams.storage.url, group_id="plain", auto_offset_reset="earliest")
+    with running(viewer.app), running(consumer) as portal:
+        portal.call(anext, aiter(consumer))
+        viewer.wait_for_calls(1)
+        error = teams.redis.error("dlq resend clicks.dlq --all --only-failed-group --yes")
+    for reason in ("plain reads no retry topics", "no group gone", "viewer does not read clicks", "names no group"):
+        assert reason in error
+    assert "resend 1 record " in succeed(teams.redis, "dlq resend clicks.dlq --all --dry-run")
+    assert succeed(teams.redis, "consume clicks") == "tea\n"
+
+
+def test_a_job_returns_to_its_queue(teams: Teams) -> None:
+    app = RedBroker(teams.storage.url)
+    app.queue("mails")
+    with running(app.sending()):
+        bury(teams, "mails.dlq", "mails", "mails")
+    assert "1 to mails\n" in succeed(teams.redis, "dlq resend mails.dlq --all --only-failed-group --yes")
+    assert "is a job" in teams.redis.error("group rerun mails mails 0:0 --yes")
+
+
+def test_a_login_appends_a_record_once_for_the_dead_letter_that_it_names_and_for_the_others(teams: Teams) -> None:
+    teams.redis.out("topic create a.carts")
+    bury(teams, "a.carts.dlq", "a.carts", "billing", "mailer", "stock")
+    alice = teams.user("alice")
+    result = alice.json("dlq resend a.carts.dlq 0:1 --yes")
+    assert (result["sent"], result["merged"]) == ({"a.carts": 1}, 2)
+    assert alice.json("dlq resend a.carts.dlq --all --yes")["sent"] == {}
+    assert alice.json("dlq resend a.carts.dlq 0:0 0:2 --yes")["sent"] == {"a.carts": 1}
+
+
+def test_the_user_is_told_if_not_all_dead_letters_are_compared(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(siblings, "COMPARED_MAX", 2)
+    teams.redis.out("topic create many")
+    bury(teams, "many.dlq", "many", "billing", "mailer", "stock")
+    result = teams.redis("dlq resend many.dlq --all --yes")
+    assert "too many open dead letters" in result.err
+    assert result.out.startswith("resent 2 records")
