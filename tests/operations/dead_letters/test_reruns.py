@@ -181,3 +181,27 @@ def test_the_user_is_told_if_not_all_dead_letters_are_compared(teams: Teams, mon
     result = teams.redis("dlq resend many.dlq --all --yes")
     assert "too many open dead letters" in result.err
     assert result.out.startswith("resent 2 records")
+
+
+@pytest.mark.parametrize("missing", ["nothing", "read", "describe", "write", "create"])
+def test_a_rerun_needs_each_permission_of_the_manual_before_it_changes_anything(teams: Teams, missing: str) -> None:
+    topic = f"without-{missing}"
+    rerun_topic = f"{topic}.{topic}.retry-0"
+    create_with_record(teams, topic)
+    service = Service(teams, topic, group=topic)
+    with running(service.app):
+        service.wait_for_calls(1)
+    resources = {
+        "read": f"--topic {topic}",
+        "describe": f"--group {topic}",
+        "write": f"--topic {rerun_topic}",
+        "create": f"--topic {rerun_topic}",
+    }
+    teams.redis.out(f"acl add bob -o describe --topic {topic}")
+    for operation in resources.keys() - {missing}:
+        teams.redis.out(f"acl add bob -o {operation} {resources[operation]}")
+    result = teams.user("bob")(f"group rerun {topic} {topic} 0:0 --yes")
+    is_allowed = missing == "nothing"
+    assert (result.code == 0) == is_allowed, result
+    assert (teams.redis(f"topic describe {rerun_topic}").code == 0) == is_allowed
+    assert is_allowed or f"permission {missing.title()}" in result.err
