@@ -27,6 +27,8 @@ COMMANDS = {
     "group": "Show, move and delete consumer groups.",
     "lag": "Show how far groups are behind, in records and in time."
     " The time is the age of the oldest uncommitted record.",
+    "trace": "Follow a key through all topics:"
+    " show its records and jobs, and which groups are done, wait or have failed.",
     "queue": "Show job queues, cancel or start their jobs, and pause them.",
     "streams": "Show stream applications, and delete their state.",
     "transaction": "Show transactions, and abort those that hold up consumers.",
@@ -145,8 +147,8 @@ def _apply_root_options(
         _make_login_option(
             "--bootstrap-server",
             "HOST:PORT",
-            "Use the Kafka port instead of Redis: for topic, produce, consume, group, lag, dlq, queue, transaction,"
-            " user, acl, quota and memory.",
+            "Use the Kafka port instead of Redis: for topic, produce, consume, group, lag, trace, dlq, queue,"
+            " transaction, user, acl, quota and memory.",
         ),
     ] = None,
     kafka_username: Annotated[

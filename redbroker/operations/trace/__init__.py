@@ -1,1 +1,1 @@
-"""Follows a key through all topics: finds its records, and tells what became of each."""
+"""Follows a key through all topics: finds its records, and reports what became of each."""

@@ -22,7 +22,7 @@ FOUND_MAX = 500
 JSON_BYTES_MAX = 16 << 20
 """Enough for 100,000 partitions. A cursor comes from a user, and could otherwise decompress to gigabytes."""
 TOPIC_ID_CHARS = 8
-"""So much of a topic's id tells it from an earlier topic of the same name."""
+"""So much of a topic's id distinguishes it from an earlier topic of the same name."""
 
 
 @dataclass

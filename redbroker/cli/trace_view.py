@@ -1,0 +1,176 @@
+"""The output of `redbroker trace`: lines for people, and a document for scripts."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+from rich.text import Text
+
+from redbroker.admin.moments import format_time
+from redbroker.base.logs import escape_controls, to_string_or_base64
+from redbroker.base.units import format_count
+from redbroker.cli.consume import build_decoded_fields
+from redbroker.operations.trace.lines import RecordPosition
+
+if TYPE_CHECKING:
+    from redbroker.operations.records.schema_values import SchemaValues
+    from redbroker.operations.trace.lines import Line, Outcome, State, Timeline
+    from redbroker.operations.trace.search import Search
+
+PREVIEW_CHARS = 100
+NAMES_MAX = 5
+STATE_STYLES: dict[State, str] = {"done": "green", "retrying": "yellow", "unknown": "yellow", "dead": "bold red"}
+STATE_CHARS = len("dismissed")
+INDENT = "  "
+
+
+def render_timeline(search: Search, timeline: Timeline, schemas: SchemaValues) -> Iterator[Text]:
+    """Yield a paragraph for each record or job: where it is, the start of its value, and a row for each group."""
+    places = _map_places(search)
+    group_chars = max((len(outcome.group) for line in timeline.lines for outcome in line.outcomes), default=0)
+    for line in timeline.lines:
+        yield _render_heading(line, places.get(line.position))
+        yield Text(INDENT + _format_preview(schemas.decode_or_keep(line.record, "value")), style="dim")
+        for outcome in line.outcomes:
+            yield from _render_outcome(outcome, group_chars)
+        yield Text()
+
+
+def _map_places(search: Search) -> dict[RecordPosition, str]:
+    """Return where each found record has the value, such as `key` or `header traceparent`."""
+    return {
+        RecordPosition(found.topic, found.partition, found.record.offset): found.matched_in for found in search.found
+    }
+
+
+def _render_heading(line: Line, place: str | None) -> Text:
+    """Return the time and the position of a record, and what else distinguishes it from the others."""
+    remarks = []
+    if line.queue:
+        job_name = "" if line.job_id == str(line.origin) else line.job_id
+        remarks.append(" ".join(filter(None, ("job", job_name, line.function))))
+    if line.position != line.origin:
+        remarks.append(f"shown from its copy {_format_position(line.position)}")
+    if place not in (None, "key"):
+        remarks.append(f"found in {place}")
+    heading = Text.assemble(f"{format_time(line.timestamp_ms)}  ", (_format_position(line.origin), "bold"))
+    if remarks:
+        heading.append("  " + escape_controls(", ".join(remarks)))
+    return heading
+
+
+def _format_position(position: RecordPosition) -> str:
+    """Format a position as `orders:3:41`. A job that waits beside the log has only its topic."""
+    return escape_controls(str(position) if position.offset >= 0 else position.topic)
+
+
+def _format_preview(value: bytes | None) -> str:
+    """Return the start of a value, in one line."""
+    if value is None:
+        return "NULL"
+    utf8_bytes_max = 4 * (PREVIEW_CHARS + 1)
+    string = value[:utf8_bytes_max].decode(errors="replace")
+    ellipsis = "…" if len(string) > PREVIEW_CHARS else ""
+    return escape_controls(string[:PREVIEW_CHARS]) + ellipsis
+
+
+def _render_outcome(outcome: Outcome, group_chars: int) -> Iterator[Text]:
+    """Yield the row of a group, and for an open dead letter the commands that show and repair it."""
+    facts = []
+    if outcome.attempts:
+        is_running = outcome.state == "running"
+        facts.append(f"attempt {outcome.attempts}" if is_running else format_count(outcome.attempts, "failed attempt"))
+    if outcome.due_ms is not None:
+        facts.append(f"due {format_time(outcome.due_ms)}")
+    facts += filter(None, (outcome.error, outcome.detail))
+    row = Text.assemble(
+        f"{INDENT}{escape_controls(outcome.group):<{group_chars}}  ",
+        (f"{outcome.state:<{STATE_CHARS}}", STATE_STYLES.get(outcome.state, "")),
+        "  " + escape_controls("; ".join(facts)),
+    )
+    row.rstrip()
+    yield row
+    if outcome.state == "dead" and (letter := outcome.dead_letter):
+        arguments = f"{shlex.quote(letter.topic)} {letter.partition}:{letter.offset}"
+        yield Text(f"{2 * INDENT}see:    redbroker dlq show {arguments}")
+        yield Text(f"{2 * INDENT}repair: redbroker dlq resend {arguments} --only-failed-group")
+
+
+def describe_search(search: Search, timeline: Timeline) -> Iterator[str]:
+    """Yield sentences that say how far the search has looked, what it may lack, and how to go on."""
+    progress = search.progress
+    topics = format_count(progress.topic_count, "topic")
+    if progress.is_finished:
+        yield f"searched {format_count(progress.searched_count, 'record')} in {topics}, back to the oldest"
+    else:
+        records = format_count(progress.searched_count + progress.unread_count, "record")
+        sentence = f"searched only {progress.searched_count:,} of {records} in {topics}"
+        if progress.searched_back_to_ms is not None:
+            sentence += f", all back to {format_time(progress.searched_back_to_ms)}"
+        if progress.has_searched_key_partitions:
+            sentence += "; the usual partitions of this key are finished"
+        yield sentence
+    for fault in progress.faults:
+        yield f"warning: {fault}"
+    if progress.unreadable_topics:
+        names = ", ".join(progress.unreadable_topics[:NAMES_MAX])
+        if len(progress.unreadable_topics) > NAMES_MAX:
+            names += f" and {len(progress.unreadable_topics) - NAMES_MAX:,} more"
+        yield f"note: not searched, because you lack the permission Read: {names}"
+    for note in timeline.notes:
+        yield f"note: {note}"
+    if not timeline.lines and not search.query.in_values:
+        yield "to look into the values of records, too, add: --values"
+    if progress.is_full:
+        yield f"no more records fit; to see the others, add: --continue {search.cursor}"
+    elif not progress.is_finished:
+        yield f"to go on, add: --continue {search.cursor}"
+
+
+def build_document(search: Search, timeline: Timeline, schemas: SchemaValues) -> dict[str, Any]:
+    """Return the JSON form of a trace. Records have the fields of `consume --format json`."""
+    progress = search.progress
+    places = _map_places(search)
+    return {
+        "records": [_build_record_fields(line, places.get(line.position), schemas) for line in timeline.lines],
+        "finished": progress.is_finished,
+        "cursor": search.cursor,
+        "searched_topics": progress.topic_count,
+        "searched_records": progress.searched_count,
+        "unsearched_records": progress.unread_count,
+        "searched_back_to_ms": progress.searched_back_to_ms,
+        "unreadable_topics": progress.unreadable_topics,
+        "warnings": [*progress.faults, *timeline.notes],
+    }
+
+
+def _build_record_fields(line: Line, place: str | None, schemas: SchemaValues) -> dict[str, Any]:
+    record = line.record
+    job = {"queue": line.queue, "id": line.job_id, "function": line.function or None}
+    return {
+        **line.position._asdict(),
+        "timestamp": record.timestamp,
+        "key": to_string_or_base64(record.key),
+        "value": to_string_or_base64(record.value),
+        "headers": [[name, to_string_or_base64(value)] for name, value in record.headers],
+        **build_decoded_fields(schemas, record),
+        "found_in": place,
+        "origin": {**line.origin._asdict(), "timestamp": line.timestamp_ms},
+        "job": job if line.queue else None,
+        "groups": [_build_outcome_fields(outcome) for outcome in line.outcomes],
+    }
+
+
+def _build_outcome_fields(outcome: Outcome) -> dict[str, Any]:
+    return {
+        "group": outcome.group,
+        "state": outcome.state,
+        "attempts": outcome.attempts,
+        "error": outcome.error or None,
+        "detail": outcome.detail or None,
+        "due_ms": outcome.due_ms,
+        "retry": outcome.retry._asdict() if outcome.retry else None,
+        "dead_letter": outcome.dead_letter._asdict() if outcome.dead_letter else None,
+    }
