@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from redbroker.admin.positions import Position
-from redbroker.base.errors import UsageError, suggest_similar_name
+from redbroker.base.errors import KafkaError, UsageError, suggest_similar_name
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_groups, complete_topics
@@ -33,7 +34,7 @@ from redbroker.operations.names import check_unquoted
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
 
-app = typer.Typer(no_args_is_help=True, help="Show, move and delete consumer groups.")
+app = typer.Typer(no_args_is_help=True, help="Show, move, rename and delete consumer groups.")
 
 Name = Annotated[str, typer.Argument(metavar="GROUP", autocompletion=complete_groups)]
 KAFKA_STREAMS_NOTE = (
@@ -180,38 +181,89 @@ def rerun(
 
 
 @app.command()
+def rename(
+    name: Name,
+    new_name: Annotated[str, typer.Argument(metavar="NEW_NAME")],
+    retries_only: Annotated[
+        bool, typer.Option("--retries-only", help="The new name is in use already: it keeps its own offsets.")
+    ] = False,
+    storage: StorageOption = None,
+    output: FormatOption = Format.TEXT,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Let a new name continue where a group has stopped. Stop its members first.
+
+    The offsets are copied. Waiting retries are moved, and keep their attempts and due times.
+    The old group stays until you delete it. If the command is interrupted, repeat it.
+    """
+    from redbroker.cli.group_rename import confirm_and_rename
+
+    settings = load_cluster_settings(storage)
+    confirm_and_rename(settings, name, new_name, retries_only=retries_only, output=output, yes=yes, dry_run=dry_run)
+
+
+@app.command()
 def delete(
     groups: Annotated[list[str], typer.Argument(metavar="GROUP", autocompletion=complete_groups)],
+    retry_topics: Annotated[
+        bool, typer.Option("--retry-topics", help="Also delete their retry topics, with the records that wait there.")
+    ] = False,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
     """Delete groups with their committed offsets. Stop their members first."""
-    from redbroker.admin.groups import delete_groups, load_internal_topics, load_offsets, require_deletable
+    from redbroker.admin.group_retries import delete_groups_with_retry_topics
+    from redbroker.admin.groups import delete_groups
 
     settings = load_cluster_settings(storage)
-
-    async def check_groups(cluster: Cluster) -> int:
-        """Raise if a group cannot be deleted, and warn of the effects. Return the number of committed offsets."""
-        for name in groups:
-            await require_deletable(cluster, name)
-        offset_count = 0
-        for name in groups:
-            offset_count += len(await load_offsets(cluster, name))
-        internal_topics = []
-        for name in groups:
-            internal_topics += await load_internal_topics(cluster, name)
-        if internal_topics:
-            print_note(KAFKA_STREAMS_NOTE)
-        for name in groups:
-            await warn_of_effects(cluster, "delete group", name)
-        return offset_count
-
-    offset_count = run_with_cluster(settings, check_groups)
+    offset_count, topic_names = run_with_cluster(
+        settings, lambda cluster: _check_deletion(cluster, groups, with_retry_topics=retry_topics)
+    )
     sentence = f"delete {', '.join(groups)} with {format_count(offset_count, 'committed offset')}"
+    if topic_names:
+        sentence += f" and {format_count(len(topic_names), 'retry topic')}: {', '.join(topic_names)}"
     if not confirm(sentence, yes=yes, dry_run=dry_run, output=output):
         return
 
-    run_with_cluster(settings, lambda cluster: delete_groups(cluster, groups))
-    print_result(output, f"deleted {', '.join(map(escape_controls, groups))}", [{"deleted": name} for name in groups])
+    if topic_names:
+        topic_names = run_with_cluster(settings, lambda cluster: delete_groups_with_retry_topics(cluster, groups))
+    else:
+        run_with_cluster(settings, lambda cluster: delete_groups(cluster, groups))
+    rows = [{"deleted": name} for name in groups] + [{"deleted_topic": name} for name in topic_names]
+    print_result(output, f"deleted {', '.join(map(escape_controls, groups + topic_names))}", rows)
+
+
+async def _check_deletion(cluster: Cluster, names: list[str], *, with_retry_topics: bool) -> tuple[int, list[str]]:
+    """Raise if groups cannot be deleted, and warn of the effects. Return their number of offsets, and topics to delete.
+
+    Without `with_retry_topics`, no topic is to be deleted, and a note offers the option.
+    """
+    from redbroker.admin import group_retries, groups, topics
+
+    for name in names:
+        await groups.require_deletable(cluster, name)
+    offset_count = 0
+    internal_topics = []
+    for name in names:
+        offset_count += len(await groups.load_offsets(cluster, name))
+        internal_topics += await groups.load_internal_topics(cluster, name)
+    if internal_topics:
+        print_note(KAFKA_STREAMS_NOTE)
+    deleted_topics = []
+    if with_retry_topics:
+        deleted_topics = list(await group_retries.count_own_retries(cluster, names))
+        await topics.require_deletable(cluster, deleted_topics)
+    else:
+        with suppress(KafkaError):  # a failed offer must not prevent the deletion
+            if kept_topics := await group_retries.count_own_retries(cluster, names):
+                print_note(f"without --retry-topics, these topics stay: {', '.join(kept_topics)}")
+    for name in deleted_topics:
+        await warn_of_effects(cluster, "delete topic", name)
+    for name in names:
+        # These warnings are about finished retries that would run again, which deleted ones cannot.
+        if not any(topic.name in deleted_topics for topic in group_retries.list_retry_topics(cluster, name)):
+            await warn_of_effects(cluster, "delete group", name)
+    return offset_count, deleted_topics

@@ -6,6 +6,7 @@ That happens when its group was renamed, or when it has a login without a permis
 from __future__ import annotations
 
 import logging
+import shlex
 from collections import defaultdict
 from collections.abc import Collection
 from typing import TYPE_CHECKING
@@ -55,10 +56,12 @@ async def warn_of_orphaned_retries(engine: ClientEngine, subscriptions: Collecti
             if unread_count:
                 log.warning(
                     "Group %r has no members, and %d records of %s wait for a retry in it. If the group was renamed,"
-                    " no service handles them. Fix: run the service with group=%r until they are handled.",
+                    " no service handles them. Fix: move them with `redbroker group rename %s NEW_NAME --retries-only`,"
+                    " or run the service with group=%r until they are handled.",
                     group,
                     unread_count,
                     source,
+                    shlex.quote(group),
                     group,
                 )
 

@@ -31,6 +31,7 @@ from redbroker.app.handlers.commits import NO_OFFSET, SubscriptionCommits
 from redbroker.app.handlers.deleted_topics import DeletedTopics
 from redbroker.app.handlers.finished_retries import FinishedRetries
 from redbroker.app.handlers.keyed_executor import KeyedExecutor
+from redbroker.app.handlers.new_group import log_if_group_is_new
 from redbroker.app.handlers.ordered_executor import AHEAD_RECORDS_MAX, OrderedExecutor
 from redbroker.app.handlers.processor import RecordProcessor
 from redbroker.app.handlers.subscription import Subscription
@@ -326,6 +327,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
         """Handle records until this task is cancelled. Raises the error that stops the subscription."""
         self._run_task = asyncio.current_task()
         CURRENT_WAITS.set(self._schema_waits)
+        await log_if_group_is_new(
+            self._connection.engine, self.subscription.topic.name, self.consumer.config, self._clock.now_ms()
+        )
         await super().run()
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from datetime import UTC
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
@@ -12,6 +13,7 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin.effects import describe_effects
+from redbroker.admin.group_retries import count_own_retries, delete_groups_with_retry_topics
 from redbroker.admin.groups import (
     Move,
     apply_plan,
@@ -223,6 +225,9 @@ async def show_delete(request: Request) -> Response:
         blocking_reason = format_error(error)
     committed_rows = [row for row in group["partitions"] if row["committed"] is not None]
     visible_rows = [row for row in committed_rows if user.sees_topic(row["topic"])]
+    retry_topics: dict[str, int] = {}
+    with suppress(KafkaError):  # a failed offer must not prevent the deletion
+        retry_topics = await count_own_retries(cluster, [name])
     return render_page(
         request,
         "groups/group_delete.html",
@@ -233,14 +238,22 @@ async def show_delete(request: Request) -> Response:
         others=len(visible_rows) < len(committed_rows),
         blocked=blocking_reason,
         effects=await describe_effects(cluster, "delete group", name),
+        retry_topics=retry_topics,
+        may_delete_topics=all(user.may_change(Permission.DELETE_TOPIC, topic) for topic in retry_topics),
     )
 
 
 async def delete_group(request: Request) -> Response:
-    """Delete a group, and open the list: `POST /group/delete?name=G`. It is no error if the group is gone already."""
+    """Delete a group, and open the list: `POST /group/delete?name=G`. It is no error if the group is gone already.
+
+    With `&retry_topics=1`, its retry topics are deleted, too.
+    """
     name = request.query_params.get("name", "")
     try:
-        await delete_groups(get_cluster(request), [name])
+        if "retry_topics" in request.query_params:
+            await delete_groups_with_retry_topics(get_cluster(request), [name])
+        else:
+            await delete_groups(get_cluster(request), [name])
     except KafkaError as error:
         if error.code != ErrorCode.GROUP_ID_NOT_FOUND:  # a second click finds the group deleted already
             raise

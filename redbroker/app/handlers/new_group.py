@@ -1,0 +1,65 @@
+"""Says at the start of a service how many old records a new group is about to handle.
+
+A renamed group is a new one. Without this line, nothing would show why it handles everything again.
+"""
+
+from __future__ import annotations
+
+import logging
+import shlex
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from redbroker.base.errors import KafkaError, value_or_raise
+from redbroker.base.timeouts import timeout
+from redbroker.base.types import TopicPartition
+from redbroker.base.units import format_count
+
+if TYPE_CHECKING:
+    from redbroker.client.consumer.config import ConsumerConfig
+    from redbroker.engine.interface import ClientEngine
+    from redbroker.engine.metadata.topic import Topic
+
+log = logging.getLogger(__name__)
+
+LOOKUP_S = 5.0
+"""The longest that the count delays the start."""
+
+
+async def log_if_group_is_new(engine: ClientEngine, topic_name: str, config: ConsumerConfig, now_ms: int) -> None:
+    """Log how many stored records a group will handle, if it has no committed offset in a topic. Errors are ignored."""
+    assert config.group_id is not None
+    topic = engine.topics.get(topic_name)
+    if topic is None or config.auto_offset_reset in ("latest", "none"):  # the consumer logs what `latest` skips
+        return
+    record_count = 0
+    with suppress(KafkaError, TimeoutError):
+        async with timeout(LOOKUP_S):
+            partitions = [TopicPartition(topic_name, index) for index in range(topic.partitions)]
+            commits = await engine.offsets.fetch(config.group_id, partitions)
+            if all(commit.offset < 0 for commit in commits.values()):
+                record_count = await _count_offsets(engine, topic, config.reset_duration_ms, now_ms)
+    if record_count:
+        log.info(
+            "Group %r is new in %s, and handles up to %s: auto_offset_reset is %s. To let a renamed group continue"
+            " instead, run `redbroker group rename OLD_NAME %s` before its first start.",
+            config.group_id,
+            topic_name,
+            format_count(record_count, "old record"),
+            config.auto_offset_reset,
+            shlex.quote(config.group_id),
+        )
+
+
+async def _count_offsets(engine: ClientEngine, topic: Topic, age_ms_max: int | None, now_ms: int) -> int:
+    """Count the offsets of a topic, or of its records up to an age. Some may be transaction markers, or compacted."""
+    partitions = range(topic.partitions)
+    results = await engine.log.bounds([(topic, index) for index in partitions], fail_fast=True)
+    all_bounds = [value_or_raise(result) for result in results]
+    starts = [bounds.log_start_offset for bounds in all_bounds]
+    if age_ms_max is not None:
+        since_ms = max(0, now_ms - age_ms_max)
+        matches = await engine.log.find_time([(topic, index, since_ms) for index in partitions], fail_fast=True)
+        for index, match in enumerate(map(value_or_raise, matches)):
+            starts[index] = match[0] if match else all_bounds[index].high_watermark
+    return sum(max(0, bounds.high_watermark - start) for bounds, start in zip(all_bounds, starts, strict=True))
