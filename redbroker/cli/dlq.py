@@ -6,8 +6,8 @@ import re
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -20,10 +20,12 @@ from redbroker.base.logs import escape_controls, report_error, to_string_or_base
 from redbroker.base.text_files import to_utf8
 from redbroker.base.types import format_record_position
 from redbroker.base.units import format_count
+from redbroker.cli import dlq_dismiss
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.consume import build_decoded_fields, warn_of_registry
+from redbroker.cli.dlq_shared import CAUSE_CHARS_MAX, Name, open_sender, parse_position
 from redbroker.cli.output import make_console, print_json, print_rows, show_progress
-from redbroker.cli.running import build_connection, load_cluster_settings, open_kafka_port, run
+from redbroker.cli.running import load_cluster_settings, run
 from redbroker.cli.shared import (
     DryRunOption,
     Format,
@@ -41,16 +43,12 @@ if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.operations.dead_letters.letters import DeadLetter
     from redbroker.operations.dead_letters.resending import ResendOutcome, Selection
-    from redbroker.operations.dead_letters.senders import Sender
     from redbroker.operations.dead_letters.targets import ResendPreview
     from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
 
-app = typer.Typer(no_args_is_help=True, help="Show dead letters, and send them to their topics again.")
+app = typer.Typer(no_args_is_help=True, help="Show dead letters, and resend or dismiss them.")
 
-Name = Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=complete_topics, help="The dead-letter topic.")]
-
-CAUSE_CHARS_MAX = 80
 VALUE_BYTES_MAX = 32 << 20
 """The size of a producer's buffer."""
 
@@ -74,15 +72,16 @@ def list_dead_letters(
 
 
 def _list_topics(settings: Settings, output: Format) -> None:
-    """Print each dead-letter topic, with how many of its dead letters were resent, and how many were not."""
-    from redbroker.operations.dead_letters.letters import count_dead_letters, find_dead_letter_topics
+    """Print each dead-letter topic, with how many of its dead letters are open, resent and dismissed."""
+    from redbroker.operations.dead_letters.letters import count_by_state, find_dead_letter_topics
 
     async def load_rows(cluster: Cluster) -> list[dict[str, object]]:
         waiting_column = "waiting" if output is Format.JSON else "not resent"
         rows: list[dict[str, object]] = []
         for topic in await find_dead_letter_topics(cluster):
-            waiting_count, resent_count = await count_dead_letters(cluster, topic)
-            rows.append({"topic": topic.name, waiting_column: waiting_count, "resent": resent_count})
+            counts = await count_by_state(cluster, topic)
+            row = {"topic": topic.name, waiting_column: counts["open"], "resent": counts["resent"]}
+            rows.append(row | {"dismissed": counts["dismissed"]})
         return rows
 
     topic_rows = run_with_cluster(settings, load_rows)
@@ -101,6 +100,7 @@ def _list_newest(settings: Settings, topic_name: str, count: int, output: Format
                 "group": row["group"],
                 "attempts": row["attempts"],
                 "resent": "yes" if row["resent"] else None,
+                "dismissed": "yes" if row["dismissed"] else None,
                 "cause": row["cause"][:CAUSE_CHARS_MAX],
             }
             for row in rows
@@ -110,15 +110,15 @@ def _list_newest(settings: Settings, topic_name: str, count: int, output: Format
 
 async def _load_newest(cluster: Cluster, topic_name: str, count: int) -> list[dict[str, Any]]:
     """Return summaries of the newest `count` dead letters of a topic, the oldest of them first."""
-    from redbroker.operations.dead_letters.letters import load_resent_offsets, read_dead_letters, resolve_newest_span
+    from redbroker.operations.dead_letters.letters import load_marks, read_dead_letters, resolve_newest_span
 
     topic = await find_topic(cluster, topic_name)
-    resent_offsets = await load_resent_offsets(cluster, topic)
+    marks = await load_marks(cluster, topic)
     span = await resolve_newest_span(cluster, topic, count)  # `count` of each partition
     rows = []
     async for dead_letter in read_dead_letters(cluster, topic, span):
-        is_resent = dead_letter.record.offset in resent_offsets[dead_letter.partition]
-        rows.append(_summarize(dead_letter) | {"resent": is_resent})
+        state = marks[dead_letter.partition].get_state(dead_letter.record.offset)
+        rows.append(_summarize(dead_letter) | {"resent": state == "resent", "dismissed": state == "dismissed"})
     rows.sort(key=lambda row: int(row["timestamp"]))
     return rows[-count:]
 
@@ -216,14 +216,6 @@ def _decode_or_null(data: bytes | None) -> str:
     return "NULL" if data is None else bytes(data).decode(errors="replace")
 
 
-def parse_position(word: str, noun: str = "dead letter") -> tuple[int, int]:
-    """Parse a position as `list` shows it: `0:17` is partition 0, offset 17."""
-    match = re.fullmatch(r"(\d{1,9}):(\d{1,18})", word)
-    if not match:
-        raise UsageError(f"{word!r} is not a {noun}: use PARTITION:OFFSET, such as 0:17")
-    return int(match[1]), int(match[2])
-
-
 def _read_value(file: Path) -> bytes:
     """Read a corrected value from a file, or from standard input for `-`. Raises `UsageError` if it is too large.
 
@@ -244,7 +236,7 @@ def resend(
         typer.Argument(metavar="PARTITION:OFFSET", help="The dead letters to send, even if they were sent before."),
     ] = None,
     resend_all: Annotated[
-        bool, typer.Option("--all", "-a", help="All dead letters that were not sent before.")
+        bool, typer.Option("--all", "-a", help="All dead letters that were neither sent nor dismissed.")
     ] = False,
     only_failed_group: Annotated[
         bool,
@@ -403,17 +395,4 @@ def _report_outcome(topic_name: str, outcome: ResendOutcome, output: Format) -> 
         raise typer.Exit(1)
 
 
-@asynccontextmanager
-async def open_sender(settings: Settings, name: str) -> AsyncIterator[Sender]:
-    """Connect, and yield a sender for the dead letters of a topic: over Redis, or through the Kafka port."""
-    from redbroker.admin.over_redis import OverRedis
-    from redbroker.engine.interface import require_redis
-    from redbroker.operations.dead_letters.senders import PortSender, RedisSender
-
-    if settings.bootstrap_server is None:
-        async with build_connection(settings) as connection:
-            cluster = OverRedis(require_redis(connection.engine))
-            yield RedisSender(connection, await find_topic(cluster, name))
-    else:
-        async with open_kafka_port(settings) as port:
-            yield PortSender(port, await find_topic(port, name))
+app.command()(dlq_dismiss.dismiss)

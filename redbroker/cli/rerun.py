@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.over_redis import OverRedis
 from redbroker.base.logs import escape_controls
-from redbroker.cli.dlq import parse_position
+from redbroker.cli.dlq_shared import parse_position
 from redbroker.cli.output import print_result
 from redbroker.cli.running import build_connection, open_kafka_port, run
 from redbroker.cli.shared import Format, confirm, print_note, run_with_cluster

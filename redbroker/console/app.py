@@ -22,6 +22,7 @@ from redbroker.console.pages import (
     audit,
     charts,
     dead_letters,
+    dismissing,
     find,
     group_changes,
     group_rename,
@@ -72,8 +73,8 @@ NO_STORE = (b"cache-control", b"no-store")
 NO_MEMORY = "This page needs more memory than the console may use; fix: show fewer or smaller messages."
 
 PAGE_MODULES = (
-    acls, audit, charts, dead_letters, find, group_changes, group_rename, groups, keys, memory, message, messages,
-    overview, produce, queues, quotas, resending, streams, topic, topic_changes, topics, transactions, users,
+    acls, audit, charts, dead_letters, dismissing, find, group_changes, group_rename, groups, keys, memory, message,
+    messages, overview, produce, queues, quotas, resending, streams, topic, topic_changes, topics, transactions, users,
 )  # fmt: skip
 
 

@@ -83,7 +83,7 @@ def test_an_app_handles_a_resent_dead_letter(storage: Server) -> None:
         return bool(handled)
 
     asyncio.run(serve(is_dead))
-    assert as_json("dlq", "list") == [{"topic": "visits.dlq", "waiting": 1, "resent": 0}]
+    assert as_json("dlq", "list") == [{"topic": "visits.dlq", "waiting": 1, "resent": 0, "dismissed": 0}]
     shown = command("dlq", "show", "visits.dlq").out
     assert "cause      ValueError: not counted" in shown
     assert "attempt 2 of group count" in shown
@@ -94,7 +94,7 @@ def test_an_app_handles_a_resent_dead_letter(storage: Server) -> None:
     broken = False
     asyncio.run(serve(is_handled))
     assert handled == [("home", 1, "ann")]
-    assert as_json("dlq", "list") == [{"topic": "visits.dlq", "waiting": 0, "resent": 1}]
+    assert as_json("dlq", "list") == [{"topic": "visits.dlq", "waiting": 0, "resent": 1, "dismissed": 0}]
 
 
 def test_the_newest_letters_are_listed(bury: Any) -> None:
@@ -167,7 +167,7 @@ def test_a_letter_is_resent_with_a_corrected_value(bury: Any, tmp_path: Path) ->
     assert command("dlq", "resend", "dead", "0:1", "--value", str(file), "--yes").code == 0
     [record] = [orjson.loads(line) for line in command("consume", "orders", "--format", "json").lines]
     assert (record["key"], record["value"], record["headers"]) == ("1", "corrected", [["trace", "abc"]])
-    assert as_json("dlq", "list") == [{"topic": "dead", "waiting": 1, "resent": 1}]
+    assert as_json("dlq", "list") == [{"topic": "dead", "waiting": 1, "resent": 1, "dismissed": 0}]
     assert "--value corrects one dead letter" in failure(
         2, "dlq", "resend", "dead", "--all", "--value", str(file), "--yes"
     )

@@ -113,7 +113,7 @@ class TextBrowser:
         clicked = form.buttons[button]
         if "name" in clicked:
             values[clicked["name"]] = clicked.get("value", "")
-        action = self.response.url.join(form.attributes.get("action", ""))
+        action = self.response.url.join(clicked.get("formaction") or form.attributes.get("action", ""))
         if form.attributes.get("method") == "post":
             self._load("POST", action, values)
         else:

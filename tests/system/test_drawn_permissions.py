@@ -86,9 +86,10 @@ def find_lost_letters(changes: list[Change]) -> list[str]:
     marked_count = 0
     stored_count = 0
     for change in changes:
-        if change.entry == "resent" and change.new:
+        if change.entry in ("resent", "dismissed") and change.new:
+            sign = 1 if change.entry == "resent" else -1  # the field `resent` has the dismissed ones, too
             for first, last in re.findall(rb"(\d+)-(\d+)", change.new):
-                marked_count += int(last) - int(first) + 1
+                marked_count += sign * (int(last) - int(first) + 1)
         elif change.key.endswith((":log", ":delayed_batches")) and change.old is None:
             stored_count += 1
     if marked_count > stored_count:

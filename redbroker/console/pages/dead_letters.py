@@ -17,14 +17,15 @@ from redbroker.console.rendering import render_page
 from redbroker.console.values import TEXT_CHARS, display_bytes, indent_json
 from redbroker.operations.dead_letters.letters import (
     DeadLetter,
-    count_dead_letters,
+    count_by_state,
     find_dead_letter_topics,
     generalize_cause,
-    load_resent_offsets,
+    load_marks,
     read_dead_letters,
     read_recent,
     resolve_span,
 )
+from redbroker.operations.dead_letters.resending import Selection
 from redbroker.operations.dead_letters.retries import find_waiting_retries
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ if TYPE_CHECKING:
 
     from redbroker.console.access import ConsoleUser
     from redbroker.console.context import Console
+    from redbroker.engine.log.dead_letter_marks import DeadLetterState
     from redbroker.engine.metadata.topic import Topic
 
 
@@ -55,11 +57,11 @@ async def show_dead_letter_topics(request: Request) -> Response:
     rows: list[dict[str, Any]] = []
     deadline_s = time.monotonic() + RECENT_S  # limits the search for the newest dead letter of all topics together
     for topic in topics[:TOPICS_MAX]:
-        waiting_count, resent_count = await count_dead_letters(console.cluster, topic)
+        counts = await count_by_state(console.cluster, topic)
         _, ends = await resolve_span(console.cluster, topic, positions=())
         recent = await read_recent(console.cluster, topic, ends, count=1, seconds_max=deadline_s - time.monotonic())
         newest = recent.letters[0] if recent.letters else None
-        rows.append({"topic": topic.name, "waiting": waiting_count, "resent": resent_count, "newest": newest})
+        rows.append({"topic": topic.name, "counts": counts, "newest": newest})
     rows.sort(key=lambda row: -row["newest"].record.timestamp if row["newest"] else 0)
     all_retries = await find_waiting_retries(console.engine)
     retries = [
@@ -105,25 +107,25 @@ async def _find_readable_dead_letter_topics(console: Console, user: ConsoleUser)
 async def show_dead_letters(request: Request) -> Response:
     """Show the newest dead letters of a topic, and the causes of the last `RECENT_MAX`.
 
-    The URL is `/dead-letters/NAME?cause=KIND&all=1&before=OFFSETS`. `all` includes those that were resent.
+    The URL is `/dead-letters/NAME?cause=KIND&all=1&before=OFFSETS`. `all` includes those that were resent or dismissed.
     """
     console = get_console(request)
     user = get_user(request)
     topic = await load_topic(request, Permission.READ_TOPIC)
     chosen_cause = request.query_params.get("cause", "")
-    includes_resent = request.query_params.get("all") == "1"
+    includes_closed = request.query_params.get("all") == "1"
     before = request.query_params.get("before", "")
     _, ends = await resolve_span(console.cluster, topic, positions=())
     recent = await read_recent(console.cluster, topic, parse_offsets(before, ends), RECENT_MAX, RECENT_S)
-    resent_offsets = await load_resent_offsets(console.cluster, topic)
+    marks = await load_marks(console.cluster, topic)
 
-    def is_resent(dead_letter: DeadLetter) -> bool:
-        return dead_letter.record.offset in resent_offsets[dead_letter.partition]
+    def get_state(dead_letter: DeadLetter) -> DeadLetterState:
+        return marks[dead_letter.partition].get_state(dead_letter.record.offset)
 
     cause_counts = Counter[str]()
     matching_indexes = []
     for index, dead_letter in enumerate(recent.letters):
-        if includes_resent or not is_resent(dead_letter):
+        if includes_closed or get_state(dead_letter) == "open":
             cause = generalize_cause(dead_letter.get_failure_header("cause"))
             cause_counts[cause] += 1
             if not chosen_cause or cause == chosen_cause:
@@ -132,28 +134,46 @@ async def show_dead_letters(request: Request) -> Response:
     # The next page begins after the last row if more match, and otherwise after all that were read.
     covered_count = matching_indexes[ROWS - 1] + 1 if len(matching_indexes) > ROWS else len(recent.letters)
     older_ends = recent.find_ends_after(covered_count)
-    waiting_count, resent_count = await count_dead_letters(console.cluster, topic)
+    counts = await count_by_state(console.cluster, topic)
     registry_problem = await console.load_schemas(dead_letter.record for dead_letter in listed)
     rows = []
     for dead_letter in listed:
         value = display_bytes(console.decode_for_row(dead_letter.record, "value"))
-        rows.append({"dead_letter": dead_letter, "value": value, "resent": is_resent(dead_letter)})
+        rows.append({"dead_letter": dead_letter, "value": value, "state": get_state(dead_letter)})
     return render_page(
         request,
         "dead_letters/topic_dead_letters.html",
         topic=topic,
         cause=chosen_cause,
-        all=includes_resent,
+        all=includes_closed,
         before=before,
         registry_problem=registry_problem,
         rows=rows,
         causes=cause_counts.most_common(CAUSES_MAX),
         examined_count=cause_counts.total(),
-        waiting=waiting_count,
-        sent=resent_count,
+        counts=counts,
         older=format_offsets(older_ends) if older_ends else "",
         may_resend=user.may_change(Permission.READ_TOPIC, topic.name),
+        may_dismiss=user.may_change(Permission.WRITE_TOPIC, topic.name),
     )
+
+
+async def read_open_dead_letters(
+    console: Console, topic: Topic, ends: dict[int, int], cause: str
+) -> tuple[list[DeadLetter], bool]:
+    """Return the newest open dead letters before `ends` for a preview, and whether no older ones are left unread.
+
+    Unless `cause` is empty, only those are returned for which `generalize_cause` returns it.
+    """
+    recent = await read_recent(console.cluster, topic, ends, RECENT_MAX, RECENT_S)
+    marks = await load_marks(console.cluster, topic)
+    selection = Selection(cause=cause)
+    dead_letters = [
+        dead_letter
+        for dead_letter in recent.letters
+        if selection.includes(dead_letter) and dead_letter.record.offset not in marks[dead_letter.partition].closed
+    ]
+    return dead_letters, recent.find_ends_after(len(recent.letters)) is None
 
 
 async def show_dead_letter(request: Request) -> Response:
@@ -180,15 +200,15 @@ async def render_dead_letter(
             dead_letter = candidate
     if dead_letter is None:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"{topic.name} has no dead letter {partition}:{offset}.")
-    resent_offsets = await load_resent_offsets(console.cluster, topic)
-    is_resent = dead_letter.record.offset in resent_offsets[dead_letter.partition]
+    marks = await load_marks(console.cluster, topic)
     return render_page(
         request,
         "dead_letters/dead_letter.html",
         status=400 if fault else 200,
         topic=topic,
         dead_letter=dead_letter,
-        resent=is_resent,
+        state=marks[partition].get_state(offset),
+        may_dismiss=user.may_change(Permission.WRITE_TOPIC, topic.name),
         registry_problem=await console.load_schemas([dead_letter.record]),
         key=console.decode_for_display(dead_letter.record, "key"),
         value=console.decode_for_display(dead_letter.record, "value"),

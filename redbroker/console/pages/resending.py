@@ -18,17 +18,16 @@ from redbroker.base.errors import UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_console, get_user, load_topic
 from redbroker.console.forms import read_form
-from redbroker.console.pages.dead_letters import RECENT_MAX, RECENT_S, format_offsets, parse_offsets, render_dead_letter
+from redbroker.console.pages.dead_letters import (
+    format_offsets,
+    parse_offsets,
+    read_open_dead_letters,
+    render_dead_letter,
+)
 from redbroker.console.pages.produce import parse_bytes
 from redbroker.console.rendering import render_page
 from redbroker.engine.metadata.configs import default_dlq_name
-from redbroker.operations.dead_letters.letters import (
-    count_dead_letters,
-    generalize_cause,
-    load_resent_offsets,
-    read_recent,
-    resolve_span,
-)
+from redbroker.operations.dead_letters.letters import Span, count_by_state, resolve_span
 from redbroker.operations.dead_letters.resending import BusyError, Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.dead_letters.targets import explain_not_shown, explain_outside_queue, list_redrive_targets
@@ -44,6 +43,7 @@ if TYPE_CHECKING:
 
 
 REQUEST_S = 1.0
+NO_DEAD_LETTER = "The request names no dead letter. Open the page again."
 SELECTION_FIELD = re.compile(r"letter-(\d{1,9}):(\d{1,18})")
 
 
@@ -53,18 +53,12 @@ async def show_resend_preview(request: Request) -> Response:
     topic = await load_topic(request, Permission.READ_TOPIC, change=True)
     cause = request.query_params.get("cause", "")
     starts, ends = await resolve_span(console.cluster, topic, positions=())
-    recent = await read_recent(console.cluster, topic, ends, RECENT_MAX, RECENT_S)
-    resent_offsets = await load_resent_offsets(console.cluster, topic)
-    count_by_topic = Counter[str]()
-    for dead_letter in recent.letters:
-        if dead_letter.record.offset in resent_offsets[dead_letter.partition]:
-            continue
-        if not cause or generalize_cause(dead_letter.get_failure_header("cause")) == cause:
-            count_by_topic[dead_letter.target] += 1
+    dead_letters, is_complete = await read_open_dead_letters(console, topic, ends, cause)
+    count_by_topic = Counter(dead_letter.target for dead_letter in dead_letters)
     explain_outside = await _build_queue_refusal(console, topic)
     refused = Counter({target: count for target, count in count_by_topic.items() if explain_outside(target)})
     accepted = count_by_topic - refused
-    waiting_count, _ = await count_dead_letters(console.cluster, topic)
+    counts = await count_by_state(console.cluster, topic)
     return render_page(
         request,
         "dead_letters/resend.html",
@@ -73,9 +67,8 @@ async def show_resend_preview(request: Request) -> Response:
         targets=accepted.most_common(),
         refused=refused.most_common(),
         shown=orjson.dumps(accepted).decode(),
-        waiting=waiting_count,
-        # True if no older dead letters are left unread, so that the counts by topic are exact.
-        complete=recent.find_ends_after(len(recent.letters)) is None,
+        waiting=counts["open"],
+        complete=is_complete,
         next=format_offsets(starts),
         ends=format_offsets(ends),
     )
@@ -101,27 +94,19 @@ async def resend_dead_letters(request: Request) -> Response:
     user = get_user(request)
     topic = await load_topic(request, Permission.READ_TOPIC, change=True)
     form = await read_form(request)
-    selected_offsets = {(int(match[1]), int(match[2])) for match in map(SELECTION_FIELD.fullmatch, form) if match}
-    if not selected_offsets and "ends" not in form:
-        raise UsageError("Select the dead letters to resend first.")
-    has_unknown_partition = any(partition >= topic.partitions for partition, _ in selected_offsets)
-    is_value_ambiguous = "value" in form and len(selected_offsets) != 1
-    if has_unknown_partition or is_value_ambiguous:
-        raise UsageError("The request names no dead letter. Open the page again.")
+    selected_offsets = parse_selected_positions(form, topic)
+    if "value" in form and len(selected_offsets) != 1:
+        raise UsageError(NO_DEAD_LETTER)
     try:
         corrected = _parse_corrected_value(form)
     except UsageError as error:
         typed = form["value"].replace("\r\n", "\n")
         [(partition, offset)] = selected_offsets
         return await render_dead_letter(request, topic, partition, offset, fault=str(error), typed=typed)
-    starts, ends = await resolve_span(console.cluster, topic, selected_offsets)
-    if "ends" in form:
-        ends = parse_offsets(form["ends"], ends)
-        resume_offsets = parse_offsets(form.get("next", ""), ends)
-        starts = {partition: max(offset, starts[partition]) for partition, offset in resume_offsets.items()}
-    sent_by_topic = _parse_counts(form.get("sent", ""))
-    skipped_by_reason = _parse_counts(form.get("left", ""))
-    shown_targets = _parse_counts(form.get("shown", ""))
+    starts, ends = await resolve_remaining_span(console, topic, form, selected_offsets)
+    sent_by_topic = parse_counts(form.get("sent", ""))
+    skipped_by_reason = parse_counts(form.get("left", ""))
+    shown_targets = parse_counts(form.get("shown", ""))
     explain_outside = await _build_queue_refusal(console, topic)
 
     def explain_refusal(target: str) -> str:
@@ -174,6 +159,28 @@ async def resend_dead_letters(request: Request) -> Response:
     )
 
 
+def parse_selected_positions(form: Mapping[str, str], topic: Topic) -> set[tuple[int, int]]:
+    """Return the (partition, offset) that a form selects, or none if it has a span. `UsageError` if it has neither."""
+    positions = {(int(match[1]), int(match[2])) for match in map(SELECTION_FIELD.fullmatch, form) if match}
+    if not positions and "ends" not in form:
+        raise UsageError("Select the dead letters first.")
+    if any(partition >= topic.partitions for partition, _ in positions):
+        raise UsageError(NO_DEAD_LETTER)
+    return positions
+
+
+async def resolve_remaining_span(
+    console: Console, topic: Topic, form: Mapping[str, str], positions: set[tuple[int, int]]
+) -> Span:
+    """Return the part of a topic that a form selects, without what its earlier requests have finished."""
+    starts, ends = await resolve_span(console.cluster, topic, positions)
+    if "ends" in form:
+        ends = parse_offsets(form["ends"], ends)
+        resume_offsets = parse_offsets(form.get("next", ""), ends)
+        starts = {partition: max(offset, starts[partition]) for partition, offset in resume_offsets.items()}
+    return starts, ends
+
+
 async def _build_queue_refusal(console: Console, topic: Topic) -> Callable[[str], str]:
     """Return a function that says why dead letters of `topic` may not go to a target: `QUEUE.dlq` is for its queue."""
     queue, _, _ = topic.name.rpartition(".")
@@ -194,7 +201,7 @@ def _parse_corrected_value(form: Mapping[str, str]) -> bytes | None:
     return parse_bytes(form["value"], form.get("value_as", "text"), "value")
 
 
-def _parse_counts(counts_json: str) -> Counter[str]:
+def parse_counts(counts_json: str) -> Counter[str]:
     """Parse the counts of earlier requests, a JSON object. If it is missing or invalid, there are none."""
     try:
         counts: Any = orjson.loads(counts_json or "{}")

@@ -17,7 +17,7 @@ from redbroker.base.retry_topics import RESUME_HEADERS
 from redbroker.base.types import split_into_chunks
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.loads import limit_page_bytes
-from redbroker.engine.log.dead_letter_marks import Marks
+from redbroker.engine.log.dead_letter_marks import DeadLetterState, Marks
 from redbroker.engine.log.offset_ranges import OffsetRanges
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA_PREFIX
 from redbroker.operations.records.nearest import read_nearest_record
@@ -199,15 +199,23 @@ async def load_resent_offsets(cluster: Cluster, topic: Topic) -> list[OffsetRang
     return [OffsetRanges(ranges) for ranges in formatted_ranges]
 
 
-async def count_dead_letters(cluster: Cluster, topic: Topic) -> tuple[int, int]:
-    """Return how many records of a dead letter topic were not resent yet, and how many were."""
+async def count_by_state(cluster: Cluster, topic: Topic) -> dict[DeadLetterState, int]:
+    """Return how many records of a dead-letter topic are open, resent and dismissed."""
     starts, ends = await resolve_span(cluster, topic, positions=())
-    resent_offsets = await load_resent_offsets(cluster, topic)
-    resent_count = sum(
-        offsets.count(starts[partition], ends[partition]) for partition, offsets in enumerate(resent_offsets)
-    )
+    closed_count = 0
+    dismissed_count = 0
+    for partition, marks in enumerate(await load_marks(cluster, topic)):
+        closed_count += marks.closed.count(starts[partition], ends[partition])
+        dismissed_count += marks.dismissed.count(starts[partition], ends[partition])
     stored_counts = await count_records_between(cluster, topic, starts, ends)
-    return sum(stored_counts.values()) - resent_count, resent_count
+    open_count = sum(stored_counts.values()) - closed_count
+    return {"open": open_count, "resent": closed_count - dismissed_count, "dismissed": dismissed_count}
+
+
+async def count_dead_letters(cluster: Cluster, topic: Topic) -> tuple[int, int]:
+    """Return how many records of a dead-letter topic are open, and how many were resent."""
+    counts = await count_by_state(cluster, topic)
+    return counts["open"], counts["resent"]
 
 
 # --- newest first ---------------------------------------------------------------------------------------------------

@@ -68,7 +68,7 @@ def test_a_week_of_a_team(teams: Teams) -> None:
     assert alice("lag --max 0").code == 3
     assert [row["lag"] for row in alice.json("lag a.billing")] == [1]
 
-    assert alice.json("dlq list") == [{"topic": "a.dead", "waiting": 1, "resent": 0}]
+    assert alice.json("dlq list") == [{"topic": "a.dead", "waiting": 1, "resent": 0, "dismissed": 0}]
     assert "ValueError: no such customer" in alice.out("dlq show a.dead")
     broken.clear()
     assert alice.out("dlq resend a.dead --all --yes") == "resent 1 record: 1 to a.orders\n"
@@ -295,7 +295,7 @@ def test_a_letter_for_the_topic_of_others_is_not_sent(shop: Teams) -> None:
     result = alice("dlq resend a.letters --all -y")
     assert (result.code, result.out) == (1, "resent 150 records: 150 to a.mail\n")
     assert "1 record not sent" in result.err and "User:alice does not have the permission" in result.err
-    assert {"topic": "a.letters", "waiting": 1, "resent": 150} in shop.redis.json("dlq list")
+    assert {"topic": "a.letters", "waiting": 1, "resent": 150, "dismissed": 0} in shop.redis.json("dlq list")
     assert sorted(alice("consume a.mail").lines) == sorted(f"v{number}" for number in range(150))
 
 

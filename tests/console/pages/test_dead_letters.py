@@ -64,7 +64,10 @@ def test_links_lead_to_the_cause_and_the_form_resends_a_corrected_letter(site: S
     browser = TextBrowser(site, "/dead-letters")
     assert "KeyError: 'customer'" in browser.text
     browser.follow("orders.dlq")
-    assert "6 ValueError: There is no address for order … resend 2 KeyError: 'customer' resend" in browser.text
+    assert (
+        "6 ValueError: There is no address for order … resend · dismiss 2 KeyError: 'customer' resend · dismiss"
+        in browser.text
+    )
     browser.follow("KeyError: 'customer'")
     assert re.findall(r'name="letter-([^"]+)"', browser.response.text) == ["1:3", "1:1"]
     browser.open("/dead-letters/orders.dlq/1/3")
@@ -88,7 +91,10 @@ def test_a_person_finds_out_why_letters_failed_and_resends_a_corrected_one(site:
     assert "KeyError: 'customer'" in tab.locator("tbody tr").first.inner_text()
     tab.get_by_role("link", name="orders.dlq").click()
     causes = [" ".join(row.split()) for row in tab.locator("#causes tbody tr").all_inner_texts()]
-    assert causes == ["6 ValueError: There is no address for order … resend", "2 KeyError: 'customer' resend"]
+    assert causes == [
+        "6 ValueError: There is no address for order … resend · dismiss",
+        "2 KeyError: 'customer' resend · dismiss",
+    ]
     tab.get_by_role("link", name="KeyError").click()
     assert tab.locator("#dead-letters tbody tr").count() == 2
     tab.locator("#dead-letters tbody a").first.click()
@@ -130,7 +136,7 @@ def test_the_form_continues_until_all_letters_with_one_cause_are_resent(site: Si
         browser.submit("Continue")
     assert "6 dead letters resent" in browser.text
     assert len(site.run(orders)) == 6
-    assert "not resent 2 resent 6" in site.text("/dead-letters/orders.dlq")
+    assert "open 2 resent 6" in site.text("/dead-letters/orders.dlq")
     assert "No dead letter is left to resend." in site.text(path)
 
 
@@ -145,7 +151,7 @@ def test_all_letters_with_one_cause_are_resent_once_by_many_requests(site: Site,
     tab.get_by_role("button", name="Resend").click()
     tab.get_by_role("heading", name="6 dead letters resent").wait_for()
     assert len(site.run(orders)) == 6
-    assert "not resent 2 resent 6" in site.text("/dead-letters/orders.dlq")
+    assert "open 2 resent 6" in site.text("/dead-letters/orders.dlq")
     assert "No dead letter is left to resend." in site.text(
         "/dead-letters/orders.dlq/resend?cause=ValueError: There is no address for order …"
     )
@@ -310,7 +316,7 @@ def test_each_page_names_the_topic_that_a_dead_letter_is_sent_to(site: Site) -> 
 
 
 def test_nothing_is_sent_to_a_topic_beyond_the_preview(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("redbroker.console.pages.resending.RECENT_MAX", 1)
+    monkeypatch.setattr("redbroker.console.pages.dead_letters.RECENT_MAX", 1)
     site.run(lambda connection: fill(connection, count=0))
     for origin in ("payroll", "orders"):
         site.run(lambda connection, origin=origin: bury_for(connection, "orders.dlq", origin))

@@ -58,6 +58,7 @@ def list_commands() -> list[Action]:
         run_command("queue delete a.jobs --yes", to_delete),
         run_command("queue redrive a.jobs --yes", to_redrive_a)._replace(is_whole=False),
         redrive_with_stray_letter(to_redrive_b),
+        run_command("dlq dismiss a.jobs.dlq --all --yes", on_topics("read write", "a.jobs.dlq")),
         run_command("group seek a.jobs --to start --yes", to_cancel(name)),
         run_command("group seek a.jobs --to end --yes", to_cancel(name)),
         run_command("group delete a.jobs --yes", on_group("delete", name)),
@@ -90,5 +91,6 @@ def list_console_actions() -> list[Action]:
         use_console(page, to_cancel(name) | to_write(name), {"change": "run", "job": "low"}),
         use_console("/dead-letters/a.jobs.dlq/resend", to_resend, {"next": "0", "ends": "2"}),
         use_console("/dead-letters/b.jobs.dlq/resend", to_resend_b, {"next": "0", "ends": "3"}, queue="b.jobs"),
+        use_console("/dead-letters/a.jobs.dlq/dismiss", on_topics("read write", "a.jobs.dlq"), {"letter-0:1": "on"}),
         use_console("/group/delete?name=a.jobs", on_group("delete", name), {}),
     ]

@@ -128,10 +128,11 @@ def _classify_in_log(change: Change, topic: str, part: str) -> Effect | None:
         return Effect("appends records", topic, [write])
     if part == "log" or (part == "state" and change.entry in TRIM_FIELDS):
         return Effect("deletes records", topic, deleting)
-    if part == "state" and change.entry == "resent":
-        return Effect(
-            "marks dead letters as resent", topic, [on_topics("read", topic) | on_topics("write", get_queue(topic))]
-        )
+    if part == "state" and change.entry == "dismissed":
+        return Effect("dismisses dead letters", topic, [on_topics("read write", topic)])
+    if part == "state" and change.entry == "resent":  # this field has the dismissed ones, too
+        resending = on_topics("read", topic) | on_topics("write", get_queue(topic))
+        return Effect("closes dead letters", topic, [resending, on_topics("read write", topic)])
     if part == "state" and change.entry == "delays" and change.new is not None:
         return Effect("numbers a delayed job", topic, [write])
     if part == "state" and change.entry in ("id", "created", "delays"):

@@ -1,0 +1,114 @@
+"""`redbroker dlq dismiss`: marks dead letters that nobody will repair, so that they no longer count."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from redbroker.admin.lookups import find_topic
+from redbroker.base.errors import UsageError
+from redbroker.base.units import format_count
+from redbroker.cli.dlq_shared import CAUSE_CHARS_MAX, Name, open_sender, parse_position
+from redbroker.cli.output import print_json
+from redbroker.cli.running import load_cluster_settings, run
+from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, YesOption, confirm, run_with_cluster
+from redbroker.security.permissions import Permission
+
+if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.operations.dead_letters.dismissing import DismissOutcome, DismissPreview
+    from redbroker.operations.dead_letters.letters import DeadLetter, Span
+
+SHOWN_CAUSES_MAX = 5
+
+
+def dismiss(
+    name: Name,
+    positions: Annotated[
+        list[str] | None, typer.Argument(metavar="PARTITION:OFFSET", help="The dead letters to dismiss.")
+    ] = None,
+    dismiss_all: Annotated[bool, typer.Option("--all", "-a", help="All open dead letters.")] = False,
+    cause: Annotated[
+        str | None, typer.Option("--cause", metavar="TEXT", help="All open dead letters whose cause contains this.")
+    ] = None,
+    storage: StorageOption = None,
+    output: FormatOption = Format.TEXT,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Dismiss dead letters that nobody will repair, so that they no longer count.
+
+    They stay in their topic, marked as dismissed. `dlq resend --all` and `queue redrive` leave them out.
+    `dlq resend` still sends one that you name.
+    """
+    chosen_positions = {parse_position(position) for position in positions or ()}
+    if [bool(chosen_positions), dismiss_all, cause is not None].count(True) != 1:
+        raise UsageError("name dead letters as PARTITION:OFFSET, or choose them with either --all or --cause")
+    if cause is not None and not cause.strip():
+        raise UsageError("--cause is empty; fix: give a part of the cause, or use --all")
+    settings = load_cluster_settings(storage)
+
+    from redbroker.operations.dead_letters import dismissing
+    from redbroker.operations.dead_letters.letters import count_by_state, resolve_span
+
+    def is_selected(dead_letter: DeadLetter) -> bool:
+        if chosen_positions:
+            return (dead_letter.partition, dead_letter.record.offset) in chosen_positions
+        return cause is None or dismissing.has_in_cause(dead_letter, cause)
+
+    async def load_preview(cluster: Cluster) -> tuple[Span, DismissPreview]:
+        topic = await find_topic(cluster, name)
+        for permission in (Permission.READ_TOPIC, Permission.WRITE_TOPIC):
+            await cluster.require_permission(permission, name)
+        await _require_dead_letters(cluster, topic, chosen_positions)
+        span = await resolve_span(cluster, topic, chosen_positions)
+        return span, await dismissing.preview_dismissal(cluster, topic, span, is_selected)
+
+    # The span is that of the preview, so dead letters that arrive during the question stay open.
+    span, preview = run_with_cluster(settings, load_preview)
+    details = {"topic": name, "records": preview.count, "causes": preview.causes}
+    if not confirm(_describe(name, preview), yes=yes, dry_run=dry_run, output=output, details=details):
+        return
+
+    async def dismiss_selected() -> tuple[DismissOutcome, int]:
+        async with open_sender(settings, name) as sender:
+            outcome = await dismissing.dismiss(sender, span, is_selected)
+            counts = await count_by_state(sender.cluster, sender.topic)
+            return outcome, counts["open"]
+
+    outcome, open_count = run(dismiss_selected())
+    if output is Format.JSON:
+        result = {"dismissed": outcome.dismissed, "closed_before": outcome.closed_before, "waiting": open_count}
+        print_json({"topic": name, **result})
+        return
+    parts = [f"dismissed {format_count(outcome.dismissed, 'dead letter')} of {name}"]
+    if chosen_positions:
+        parts += [f"{count:,} {state} before" for state, count in outcome.closed_before.items()]
+    parts.append(f"{open_count:,} open")
+    print("; ".join(parts))
+
+
+async def _require_dead_letters(cluster: Cluster, topic: Topic, positions: Collection[tuple[int, int]]) -> None:
+    """Raise `UsageError` unless there is a dead letter at each (partition, offset)."""
+    from redbroker.operations.dead_letters.letters import read_dead_letters, resolve_span
+
+    missing = set(positions)
+    if existing := [(partition, offset) for partition, offset in positions if partition < topic.partitions]:
+        async for dead_letter in read_dead_letters(cluster, topic, await resolve_span(cluster, topic, existing)):
+            missing.discard((dead_letter.partition, dead_letter.record.offset))
+    if missing:
+        listed = ", ".join(f"{partition}:{offset}" for partition, offset in sorted(missing))
+        raise UsageError(f"{topic.name} has no dead letter {listed}; see `redbroker dlq list {topic.name}`")
+
+
+def _describe(topic_name: str, preview: DismissPreview) -> str:
+    """Return the question before a dismissal, with the most frequent causes."""
+    sentence = f"dismiss {format_count(preview.count, 'dead letter')} of {topic_name}"
+    shown_causes = preview.causes.most_common(SHOWN_CAUSES_MAX)
+    parts = [f'{count:,} with "{cause[:CAUSE_CHARS_MAX] or "unknown"}"' for cause, count in shown_causes]
+    if other_count := preview.count - sum(count for _, count in shown_causes):
+        parts.append(f"{other_count:,} with other causes")
+    return f"{sentence}: {', '.join(parts)}" if parts else sentence

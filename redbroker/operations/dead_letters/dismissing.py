@@ -1,0 +1,119 @@
+"""Dismisses dead letters, for `redbroker dlq dismiss` and the console.
+
+A dismissed dead letter stays in its topic, and only gets a mark. So a call that was killed can simply be repeated.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from redbroker.operations.dead_letters.letters import DeadLetter, Span, generalize_cause, load_marks, read_dead_letters
+from redbroker.operations.dead_letters.resending import _hold_lease as hold_lease
+
+if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.operations.dead_letters.senders import Sender
+
+CHUNK_SIZE = 1_000
+"""Dead letters that are marked at once. A request to a worker can have no more."""
+CAUSES_MAX = 1_000
+"""So many different causes are counted for a preview."""
+
+
+@dataclass(slots=True)
+class DismissPreview:
+    """How many of the selected dead letters are open, and would be dismissed."""
+
+    count: int = 0
+    causes: Counter[str] = field(default_factory=Counter)
+    """Their number by what `generalize_cause` returns, for the first `CAUSES_MAX` causes."""
+
+
+@dataclass(slots=True)
+class DismissOutcome:
+    """What became of the selected dead letters."""
+
+    next_offsets: dict[int, int]
+    """Where the rest begins in each partition, if the time was over before the end."""
+    dismissed: int = 0
+    closed_before: Counter[str] = field(default_factory=Counter)
+    """The number of those that were not open, by their state."""
+
+
+def has_in_cause(dead_letter: DeadLetter, part: str) -> bool:
+    """Return whether the cause of a dead letter contains a string, also in the form that previews show."""
+    cause = dead_letter.get_failure_header("cause")
+    return part in cause or part in generalize_cause(cause)
+
+
+async def preview_dismissal(
+    cluster: Cluster, topic: Topic, span: Span, is_selected: Callable[[DeadLetter], bool]
+) -> DismissPreview:
+    """Read the dead letters in `span`, and count those that `dismiss` would mark."""
+    starts, ends = span
+    marks = await load_marks(cluster, topic)
+    preview = DismissPreview()
+    async for dead_letter in read_dead_letters(cluster, topic, (dict(starts), dict(ends))):
+        is_open = marks[dead_letter.partition].get_state(dead_letter.record.offset) == "open"
+        if is_selected(dead_letter) and is_open:
+            preview.count += 1
+            cause = generalize_cause(dead_letter.get_failure_header("cause"))
+            if cause in preview.causes or len(preview.causes) < CAUSES_MAX:
+                preview.causes[cause] += 1
+    return preview
+
+
+async def dismiss(
+    sender: Sender, span: Span, is_selected: Callable[[DeadLetter], bool], *, seconds_max: float = math.inf
+) -> DismissOutcome:
+    """Mark the selected open dead letters in `span` of the sender's topic as dismissed, and audit that.
+
+    After `seconds_max` this stops early, but not before it has examined a chunk. Raises `BusyError` if another process
+    resends or dismisses dead letters of this topic.
+    """
+    cluster = sender.cluster
+    topic = sender.topic
+    starts, ends = span
+    now_s = asyncio.get_running_loop().time
+    deadline_s = now_s() + seconds_max
+    outcome = DismissOutcome(next_offsets=dict(starts))
+    chunk: list[tuple[int, int]] = []
+    async with hold_lease(sender), cluster.caller.audit_block("dismiss dead letters", topic=topic.name) as audit_fields:
+
+        async def flush_chunk() -> None:
+            if chunk:
+                await sender.mark_dismissed(chunk)
+                outcome.dismissed += len(chunk)
+                audit_fields["letters"] = str(outcome.dismissed)
+                chunk.clear()
+
+        marks = await load_marks(cluster, topic)
+        examined_count = 0
+        async for dead_letter in read_dead_letters(cluster, topic, (dict(starts), dict(ends))):
+            if now_s() > deadline_s and examined_count >= CHUNK_SIZE:
+                break
+            examined_count += 1
+            partition = dead_letter.partition
+            offset = dead_letter.record.offset
+            outcome.next_offsets[partition] = offset + 1
+            if not is_selected(dead_letter):
+                continue
+            state = marks[partition].get_state(offset)
+            if state == "open":
+                chunk.append((partition, offset))
+            else:
+                outcome.closed_before[state] += 1
+            if len(chunk) == CHUNK_SIZE:
+                await flush_chunk()
+        else:  # the whole span was read before the deadline
+            outcome.next_offsets = dict(ends)
+        await flush_chunk()
+        if not outcome.dismissed:
+            audit_fields.clear()  # nothing has changed, so write no audit line
+    return outcome
