@@ -35,6 +35,7 @@ from redbroker.console.pages import (
     produce,
     queues,
     quotas,
+    rerunning,
     resending,
     streams,
     topic,
@@ -74,7 +75,8 @@ NO_MEMORY = "This page needs more memory than the console may use; fix: show few
 
 PAGE_MODULES = (
     acls, audit, charts, dead_letters, dismissing, find, group_changes, group_rename, groups, keys, memory, message,
-    messages, overview, produce, queues, quotas, resending, streams, topic, topic_changes, topics, transactions, users,
+    messages, overview, produce, queues, quotas, rerunning, resending, streams, topic, topic_changes, topics,
+    transactions, users,
 )  # fmt: skip
 
 

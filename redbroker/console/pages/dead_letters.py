@@ -13,6 +13,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_console, get_user, load_topic
 from redbroker.console.pages.message import HEADERS_MAX
+from redbroker.console.previewing import PreviewCluster
 from redbroker.console.rendering import render_page
 from redbroker.console.values import TEXT_CHARS, display_bytes, indent_json
 from redbroker.operations.dead_letters.letters import (
@@ -25,6 +26,7 @@ from redbroker.operations.dead_letters.letters import (
     read_recent,
     resolve_span,
 )
+from redbroker.operations.dead_letters.reruns import find_route
 from redbroker.operations.dead_letters.resending import Selection
 from redbroker.operations.dead_letters.retries import find_waiting_retries
 
@@ -201,13 +203,18 @@ async def render_dead_letter(
     if dead_letter is None:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"{topic.name} has no dead letter {partition}:{offset}.")
     marks = await load_marks(console.cluster, topic)
+    state = marks[partition].get_state(offset)
+    origin = dead_letter.history
+    may_change = state == "open" and user.may_change(Permission.READ_TOPIC, topic.name)
+    route = await find_route(PreviewCluster(request), origin.group, origin.topic) if may_change else None
     return render_page(
         request,
         "dead_letters/dead_letter.html",
         status=400 if fault else 200,
         topic=topic,
         dead_letter=dead_letter,
-        state=marks[partition].get_state(offset),
+        state=state,
+        route=route,
         may_dismiss=user.may_change(Permission.WRITE_TOPIC, topic.name),
         registry_problem=await console.load_schemas([dead_letter.record]),
         key=console.decode_for_display(dead_letter.record, "key"),
@@ -215,8 +222,7 @@ async def render_dead_letter(
         fault=fault,
         editable=typed if fault else _format_for_editing(dead_letter.record.value),
         headers=[(name, display_bytes(value)) for name, value in dead_letter.headers[:HEADERS_MAX]],
-        may_resend=user.may_change(Permission.READ_TOPIC, topic.name)
-        and user.allows(Permission.WRITE_TOPIC, dead_letter.history.topic),
+        may_resend=may_change and user.allows(Permission.WRITE_TOPIC, origin.topic),
     )
 
 

@@ -97,6 +97,7 @@ async def show_message(request: Request) -> Response:
             return RedirectResponse(f"/topics/{topic.name}/messages/{partition}/{neighbour}", 303)
     may_send = get_user(request).may_change(Permission.WRITE_TOPIC, topic.name)
     page_values: dict[str, Any] = {"topic": topic, "partition": partition, "offset": offset, "may_send": may_send}
+    page_values["may_rerun"] = get_user(request).may_change(Permission.READ_TOPIC, topic.name)
     if isinstance(message_or_reason, str):
         return render_page(
             request, "messages/message.html", status=404, message=None, sentence=message_or_reason, **page_values

@@ -25,9 +25,11 @@ from redbroker.console.pages.dead_letters import (
     render_dead_letter,
 )
 from redbroker.console.pages.produce import parse_bytes
+from redbroker.console.previewing import PreviewCluster
 from redbroker.console.rendering import render_page
 from redbroker.engine.metadata.configs import default_dlq_name
-from redbroker.operations.dead_letters.letters import Span, count_by_state, resolve_span
+from redbroker.operations.dead_letters import reruns
+from redbroker.operations.dead_letters.letters import DeadLetter, Span, count_by_state, resolve_span
 from redbroker.operations.dead_letters.resending import BusyError, Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.dead_letters.targets import explain_not_shown, explain_outside_queue, list_redrive_targets
@@ -43,6 +45,7 @@ if TYPE_CHECKING:
 
 
 REQUEST_S = 1.0
+ROUTES_MAX = 100
 NO_DEAD_LETTER = "The request names no dead letter. Open the page again."
 SELECTION_FIELD = re.compile(r"letter-(\d{1,9}):(\d{1,18})")
 
@@ -58,20 +61,40 @@ async def show_resend_preview(request: Request) -> Response:
     explain_outside = await _build_queue_refusal(console, topic)
     refused = Counter({target: count for target, count in count_by_topic.items() if explain_outside(target)})
     accepted = count_by_topic - refused
+    own_letters = [dead_letter for dead_letter in dead_letters if dead_letter.target in accepted]
+    count_by_route = await _count_by_route(request, own_letters)
+    group_targets = Counter[str]()
+    for route, count in count_by_route.items():
+        if not route.refusal:
+            group_targets[route.topic] += count
     counts = await count_by_state(console.cluster, topic)
     return render_page(
         request,
         "dead_letters/resend.html",
         topic=topic,
         cause=cause,
-        targets=accepted.most_common(),
+        targets=accepted,
+        routes=count_by_route.most_common(),
+        group_targets=group_targets,
+        # Only its queue reads the topic of a job, so there is nothing to choose.
+        offers_groups=any(route.topic != route.source for route in count_by_route),
         refused=refused.most_common(),
-        shown=orjson.dumps(accepted).decode(),
         waiting=counts["open"],
         complete=is_complete,
         next=format_offsets(starts),
         ends=format_offsets(ends),
     )
+
+
+async def _count_by_route(request: Request, dead_letters: list[DeadLetter]) -> Counter[reruns.Route]:
+    """Count dead letters by how the user can send them to only their group. Only the largest `ROUTES_MAX` count."""
+    cluster = PreviewCluster(request)
+    count_by_reader = Counter((dead_letter.history.group, dead_letter.history.topic) for dead_letter in dead_letters)
+    count_by_route = Counter[reruns.Route]()
+    for (group, source), count in count_by_reader.most_common(ROUTES_MAX):
+        route = await reruns.find_route(cluster, group, source)
+        count_by_route[route] = count
+    return count_by_route
 
 
 async def resend_dead_letters(request: Request) -> Response:
@@ -83,12 +106,14 @@ async def resend_dead_letters(request: Request) -> Response:
     letter-PARTITION:OFFSET  selects one dead letter
     next, ends               select all dead letters between these offsets instead
     cause                    limits the selection to this kind of cause
+    only_failed_group        sends each one to only its group, and not to its topic
     shown                    limits the targets to those that the preview has counted
     value                    replaces the value of a single dead letter
     value_as                 `json` validates that value, because an app without a dead-letter topic stops at a value
                              that it cannot read
     first                    the offsets at which the first request began, for the progress bar
     sent, left               how many the earlier requests have sent (by topic) and skipped (by reason)
+    merged, notes            how many further dead letters their records have repaired, and what the user must know
     """
     console = get_console(request)
     user = get_user(request)
@@ -106,6 +131,8 @@ async def resend_dead_letters(request: Request) -> Response:
     starts, ends = await resolve_remaining_span(console, topic, form, selected_offsets)
     sent_by_topic = parse_counts(form.get("sent", ""))
     skipped_by_reason = parse_counts(form.get("left", ""))
+    merged = parse_counts(form.get("merged", ""))
+    notes = parse_counts(form.get("notes", ""))
     shown_targets = parse_counts(form.get("shown", ""))
     explain_outside = await _build_queue_refusal(console, topic)
 
@@ -117,7 +144,7 @@ async def resend_dead_letters(request: Request) -> Response:
             return reason
         return explain_not_shown(shown_targets, target) if "shown" in form else ""
 
-    selection = Selection(frozenset(selected_offsets), cause=form.get("cause", ""), corrected=corrected)
+    selection = Selection(frozenset(selected_offsets), cause=form.get("cause", ""), corrected=corrected, only_failed_group="only_failed_group" in form)
     busy_reason = ""
     next_offsets = dict(starts)
     try:
@@ -128,10 +155,12 @@ async def resend_dead_letters(request: Request) -> Response:
     else:
         sent_by_topic = sent_by_topic + outcome.sent
         skipped_by_reason = skipped_by_reason + outcome.skipped
+        merged["letters"] += outcome.merged_count
+        notes |= Counter(outcome.notes)
         next_offsets = outcome.next_offsets
     is_done = not busy_reason and all(next_offsets[partition] >= end for partition, end in ends.items())
-    # Selected dead letters that were neither sent nor skipped by the end must have been deleted from the topic.
-    deleted_count = len(selected_offsets) - sent_by_topic.total() - skipped_by_reason.total()
+    log_starts, log_ends = await resolve_span(console.cluster, topic, selected_offsets)
+    deleted_count = sum(not log_starts[index] <= offset < log_ends[index] for index, offset in selected_offsets)
     if is_done and deleted_count > 0:
         skipped_by_reason["no longer in the topic"] += deleted_count
     first_offsets = parse_offsets(form.get("first", ""), ends) if "first" in form else starts
@@ -142,8 +171,10 @@ async def resend_dead_letters(request: Request) -> Response:
         "cause": selection.cause,
         "sent": orjson.dumps(sent_by_topic).decode(),
         "left": orjson.dumps(skipped_by_reason).decode(),
+        "merged": orjson.dumps(merged).decode(),
+        "notes": orjson.dumps(notes).decode(),
     }
-    next_form |= {field: form[field] for field in ("value", "shown") if field in form}
+    next_form |= {field: form[field] for field in ("value", "shown", "only_failed_group") if field in form}
     return render_page(
         request,
         "dead_letters/resending.html",
@@ -152,6 +183,9 @@ async def resend_dead_letters(request: Request) -> Response:
         busy=busy_reason,
         sent=sent_by_topic,
         left=skipped_by_reason,
+        merged_count=merged.total(),
+        notes=sorted(notes),
+        only_failed_group=selection.only_failed_group,
         selected_offsets=sorted(selected_offsets),
         total=sum(ends.values()) - sum(first_offsets.values()),
         reached=sum(next_offsets.values()) - sum(first_offsets.values()),

@@ -147,7 +147,7 @@ def test_all_letters_with_one_cause_are_resent_once_by_many_requests(site: Site,
     site.run(fill)
     tab.goto("/dead-letters/orders.dlq")
     tab.locator("#causes tbody tr").first.get_by_role("link", name="resend").click()
-    assert "6 dead letters to orders." in tab.locator(".card").inner_text()
+    assert "6 dead letters to orders." in tab.locator("#to-topics").inner_text()
     tab.get_by_role("button", name="Resend").click()
     tab.get_by_role("heading", name="6 dead letters resent").wait_for()
     assert len(site.run(orders)) == 6

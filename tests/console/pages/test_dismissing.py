@@ -30,7 +30,7 @@ def test_letters_are_dismissed_by_cause_by_selection_and_alone(site: Site, monke
     assert "2 dead letters dismissed" in browser.text
 
     browser.open(PAGE)
-    browser.submit("Dismiss the selected", **{"letter-0:0": "on"})
+    browser.submit("Dismiss", **{"letter-0:0": "on"})
     browser.open(f"{PAGE}/0/1")
     browser.submit("Dismiss")
     assert "This dead letter was dismissed." in site.text(f"{PAGE}/0/1")
