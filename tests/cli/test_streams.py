@@ -221,6 +221,13 @@ def test_the_preview_of_a_reset_names_the_dead_letters_that_make_it_skip_records
     assert "skip" not in command("streams", "reset", "shop", "--to", "end", "--dry-run").out
 
 
+def test_a_reset_does_not_skip_a_record_whose_dead_letter_was_dismissed(storage: Server) -> None:
+    assert sum_orders(storage, [1, 10], failing={10}) == 1
+    assert command("dlq", "dismiss", "dead", "--all", "--yes").code == 0
+    assert command("streams", "reset", "shop", "--yes").code == 0
+    assert sum_orders(storage) == 11
+
+
 def test_a_reset_says_how_many_it_cannot_skip(storage: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(duplicates, "SKIPPED_MAX", 1)
     assert sum_orders(storage, [1, 10], failing={1, 10}) == 0

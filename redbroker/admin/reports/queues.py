@@ -20,8 +20,8 @@ from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
 from redbroker.base.logs import to_string_or_base64
 from redbroker.base.types import split_into_chunks
+from redbroker.engine.log.dead_letter_marks import load_partition_marks
 from redbroker.engine.log.log import gather_results
-from redbroker.engine.log.offset_ranges import load_resent
 from redbroker.engine.shares.delayed import RecordLocation
 from redbroker.security.permissions import Permission
 from redbroker.wire.records import iter_records
@@ -54,7 +54,7 @@ class QueueRow(TypedDict):
     retrying: int | None
     delayed: int | None
     dead_letters: int | None
-    """Those that were resent do not count. None if the reader may not see their topic."""
+    """Those that were resent or dismissed do not count. None if the reader may not see their topic."""
     workers: int | None
     """The number of processes that work on the queue."""
     oldest_s: float | None
@@ -237,7 +237,7 @@ async def _summarize_group(engine: Engine, group_snapshot: GroupSnapshot, reques
 
 
 async def _count_dead_letters(engine: Engine, topic_name: str) -> int:
-    """Count the records of a topic that were not resent. A topic that does not exist has none."""
+    """Count the records of a topic that are neither resent nor dismissed. A topic that does not exist has none."""
     topic = engine.topics.get(topic_name)
     if topic is None:
         return 0
@@ -246,12 +246,12 @@ async def _count_dead_letters(engine: Engine, topic_name: str) -> int:
         (partition, bounds.log_start_offset, bounds.high_watermark)
         for partition, bounds in enumerate(map(value_or_raise, results))
     ]
-    resent_count = 0
+    closed_count = 0
     for partition, start, end in ranges:
-        resent_offsets = await load_resent(engine.storage, engine.log.partitions.get(topic, partition))
-        resent_count += resent_offsets.count(start, end)
+        marks = await load_partition_marks(engine.storage, engine.log.partitions.get(topic, partition))
+        closed_count += marks.closed.count(start, end)
     stored_count = sum(await count_records_in_ranges(engine, topic, ranges))
-    return stored_count - resent_count
+    return stored_count - closed_count
 
 
 async def load_snapshot(engine: Engine, request: ReportRequest) -> QueueSnapshot | None:

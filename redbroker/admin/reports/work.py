@@ -12,7 +12,7 @@ from redbroker.admin.reports.topics import count_records_in_ranges, require_topi
 from redbroker.base.errors import value_or_raise
 from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, list_retry_stems, may_be_stem
 from redbroker.base.types import TopicPartition
-from redbroker.engine.log.offset_ranges import load_resent
+from redbroker.engine.log.dead_letter_marks import load_partition_marks
 from redbroker.engine.metadata.configs import DLQ, queue_of
 from redbroker.machines.share_group import ShareGroup
 from redbroker.security.permissions import Permission
@@ -38,7 +38,7 @@ class WorkRow(TypedDict):
     begins_at_end: NotRequired[bool]
     """Whether a share group with this name would skip the existing records if it had no offsets."""
     open: NotRequired[int]
-    """The records that are not finished, not read, or not resent."""
+    """The records that are not finished, not read, or open dead letters."""
     done: NotRequired[int]
     cancelled: NotRequired[int]
     delayed: NotRequired[int]
@@ -202,16 +202,16 @@ async def _find_kafka_streams_group(engine: Engine, topic: str) -> str | None:
 async def _count_work(engine: Engine, kind: WorkKind, owner: str, topic: Topic, offsets: PartitionRange) -> _Counts:
     """Count the unfinished and the finished records of a queue, group or application in a range of one partition.
 
-    Jobs are counted by their state. A dead letter is unfinished until it is resent. Other records are unfinished from
+    Jobs are counted by their state. A dead letter is unfinished while it is open. Other records are unfinished from
     the committed offset of the group `owner` on.
     """
     if kind == "jobs":
         return await _count_jobs(engine, owner, topic, offsets)
     partition, start, end = offsets
     if kind == "letters":
-        resent_offsets = await load_resent(engine.storage, engine.log.partitions.get(topic, partition))
+        marks = await load_partition_marks(engine.storage, engine.log.partitions.get(topic, partition))
         [stored_count] = await count_records_in_ranges(engine, topic, [offsets])
-        return _Counts(open=stored_count - resent_offsets.count(start, end))
+        return _Counts(open=stored_count - marks.closed.count(start, end))
     commits = await engine.offsets.fetch(owner, [TopicPartition(topic.name, partition)])
     committed_offset = max((commit.offset for commit in commits.values()), default=0)
     read_count, unread_count = await _count_around(engine, topic, offsets, committed_offset)

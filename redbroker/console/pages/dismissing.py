@@ -17,8 +17,9 @@ from redbroker.console.pages.dead_letters import CAUSES_MAX, format_offsets, rea
 from redbroker.console.pages.resending import REQUEST_S, parse_counts, parse_selected_positions, resolve_remaining_span
 from redbroker.console.rendering import render_page
 from redbroker.operations.dead_letters.dismissing import dismiss
+from redbroker.operations.dead_letters.lease import BusyError
 from redbroker.operations.dead_letters.letters import count_by_state, generalize_cause, resolve_span
-from redbroker.operations.dead_letters.resending import BusyError, Selection
+from redbroker.operations.dead_letters.resending import Selection
 from redbroker.operations.dead_letters.senders import RedisSender
 
 if TYPE_CHECKING:

@@ -319,7 +319,7 @@ def find_loss_problems(losses: Sequence[Loss] | None) -> Iterator[Problem]:
 def find_dead_letter_problems(waiting_counts: Mapping[str, int] | None) -> Iterator[Problem]:
     """Yield a problem for each topic with new dead letters.
 
-    `waiting_counts` has how many were not resent, by topic. It is None if that could not be read.
+    `waiting_counts` has how many are open, by topic. It is None if that could not be read.
     """
     if waiting_counts is None:
         yield Problem(
@@ -330,7 +330,7 @@ def find_dead_letter_problems(waiting_counts: Mapping[str, int] | None) -> Itera
             effect="There may be new ones.",
         )
     for name, count in (waiting_counts or {}).items():
-        effect = f"Apps could not process {format_count(count, 'message')}. See why, and send them again."
+        effect = f"Apps could not process {format_count(count, 'message')}. See why, and resend or dismiss them."
         yield Problem("warn", "dead_letters", name=name, sentence=f"New dead letters in {name}", effect=effect)
 
 

@@ -29,8 +29,9 @@ from redbroker.console.previewing import PreviewCluster
 from redbroker.console.rendering import render_page
 from redbroker.engine.metadata.configs import default_dlq_name
 from redbroker.operations.dead_letters import reruns
+from redbroker.operations.dead_letters.lease import BusyError
 from redbroker.operations.dead_letters.letters import DeadLetter, Span, count_by_state, resolve_span
-from redbroker.operations.dead_letters.resending import BusyError, Selection, resend
+from redbroker.operations.dead_letters.resending import Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.dead_letters.targets import explain_not_shown, explain_outside_queue, list_redrive_targets
 
@@ -144,7 +145,12 @@ async def resend_dead_letters(request: Request) -> Response:
             return reason
         return explain_not_shown(shown_targets, target) if "shown" in form else ""
 
-    selection = Selection(frozenset(selected_offsets), cause=form.get("cause", ""), corrected=corrected, only_failed_group="only_failed_group" in form)
+    selection = Selection(
+        frozenset(selected_offsets),
+        cause=form.get("cause", ""),
+        corrected=corrected,
+        only_failed_group="only_failed_group" in form,
+    )
     busy_reason = ""
     next_offsets = dict(starts)
     try:

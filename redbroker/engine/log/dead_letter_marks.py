@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.errors import value_or_raise
-from redbroker.engine.log.offset_ranges import RESENT, OffsetRanges
+from redbroker.engine.log.offset_ranges import OffsetRanges
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Storage
 
+RESENT = "resent"
 DISMISSED = "dismissed"
 
 DeadLetterState = Literal["open", "resent", "dismissed"]

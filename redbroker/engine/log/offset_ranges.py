@@ -1,4 +1,4 @@
-"""A set of offsets, stored as ranges, and the offsets of the dead letters that were resent.
+"""A set of offsets, stored as ranges, and the lease to change those of closed dead letters.
 
 `0-16 18-18` contains the offsets 0 to 16, and 18. Records that are resent in their order need only one range.
 """
@@ -14,8 +14,6 @@ if TYPE_CHECKING:
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.storage import Storage
 
-RESENT = "resent"
-"""The field in the state of a partition. So it is deleted with the partition."""
 LEASE_MS = 15_000
 """How long a killed process keeps others from resending the dead letters of its topic."""
 
@@ -83,19 +81,6 @@ class OffsetRanges:
     def _find_range_after(self, offset: int) -> int:
         """Return the index of the first range that begins after an offset."""
         return bisect_right(self._ranges, offset, key=lambda offset_range: offset_range[0])
-
-
-async def load_resent(storage: Storage, partition: Partition) -> OffsetRanges:
-    """Return the offsets of the dead letters in a partition that were resent."""
-    key = partition.keys.state
-    stored = await storage.call(key, "HGET", key, RESENT) or b""
-    return OffsetRanges(stored.decode())
-
-
-async def save_resent(storage: Storage, partition: Partition, resent: OffsetRanges) -> None:
-    """Store the offsets of the dead letters in a partition that were resent. The log of the partition must exist."""
-    key = partition.keys.state
-    await storage.call(key, "HSET", key, RESENT, str(resent))
 
 
 async def take_resend_lease(storage: Storage, first_partition: Partition, lease_id: str, lease_ms: int) -> int:

@@ -12,8 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from redbroker.operations.dead_letters.lease import hold_lease
 from redbroker.operations.dead_letters.letters import DeadLetter, Span, generalize_cause, load_marks, read_dead_letters
-from redbroker.operations.dead_letters.resending import _hold_lease as hold_lease
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster

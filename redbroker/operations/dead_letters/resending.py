@@ -17,21 +17,21 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Coroutine
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.app.retries import format_origin
 from redbroker.base.background import await_shielded
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.resent_header import build_resent_headers, remove_resent_header
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
 from redbroker.base.types import split_into_chunks
 from redbroker.base.units import format_count
 from redbroker.client.errors import BrokenBatchError
-from redbroker.engine.log.offset_ranges import LEASE_MS, OffsetRanges
+from redbroker.engine.log.offset_ranges import OffsetRanges
 from redbroker.engine.shares.dead_letters import MESSAGES
+from redbroker.operations.dead_letters.lease import hold_lease
 from redbroker.operations.dead_letters.letters import (
     DeadLetter,
     Span,
@@ -52,10 +52,6 @@ CHUNK_SIZE = 100
 """Dead letters per chunk. As many may be sent twice if the process is killed."""
 MARKED_AT_ONCE = 1_000
 """The most dead letters that a worker marks in one request."""
-
-
-class BusyError(UsageError):
-    """Another process resends dead letters of the topic."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,7 +127,7 @@ async def resend(
     cluster = sender.cluster
     topic = sender.topic
     async with (
-        _hold_lease(sender),
+        hold_lease(sender),
         sender.producer,
         cluster.caller.audit_block("resend dead letters", topic=topic.name) as audit_fields,
     ):
@@ -375,28 +371,3 @@ async def _finish_despite_cancellation(work: Coroutine[Any, Any, None]) -> None:
     except asyncio.CancelledError:
         await task
         raise
-
-
-@asynccontextmanager
-async def _hold_lease(sender: Sender) -> AsyncIterator[None]:
-    """Hold the lease to resend the dead letters of a topic during the block. Raises `BusyError` if it is taken."""
-    renewal_interval_s = LEASE_MS / 3_000  # a third of the lease's duration, in seconds
-
-    async def keep_renewing() -> None:
-        while True:
-            await asyncio.sleep(renewal_interval_s)
-            with suppress(KafkaError):  # the next renewal may still come before the lease expires
-                await sender.lease()
-
-    if wait_ms := await sender.lease():
-        raise BusyError(
-            f"Another process resends dead letters of {sender.topic.name}; fix: wait until it ends."
-            f" If it was killed, repeat this in {wait_ms / 1_000:.0f} s."
-        )
-    renewal = asyncio.create_task(keep_renewing())
-    try:
-        yield
-    finally:
-        renewal.cancel()
-        with suppress(KafkaError):  # if the release fails, the lease expires by itself
-            await sender.lease(release=True)

@@ -115,6 +115,7 @@ def shop(teams: Teams) -> Teams:
     teams.redis.out("group seek b.jobs --to start -t b.orders -y")
     teams.bury("b.dead", "b.orders", 3)
     teams.redis.out("dlq resend b.dead 0:1 -y")
+    teams.user("bob").out("dlq dismiss b.dead 0:2 -y")
     teams.redis.out("quota set --user bob --client-id etl --produce 10MB/s")
     return teams
 
@@ -146,6 +147,7 @@ dlq list
 dlq list b.dead
 dlq show b.dead 0:0
 dlq resend b.dead --all --dry-run
+dlq dismiss b.dead --all --dry-run
 transaction list
 transaction describe b.open
 transaction abort b.done --yes
@@ -232,6 +234,7 @@ def test_a_user_who_may_only_look_changes_nothing(shop: Teams) -> None:
         "dlq list b.done": "Read Topic",
         f"produce b.orders --file {lines}": "Write Topic",
         "dlq resend b.dead --all -y": "Write Topic",
+        "dlq dismiss b.dead --all -y": "Write Topic",
         "group seek b.billing --to end -y": "Read Topic",
         "group seek b.billing --to end -t b.dead -y": "Read Group",
         "group delete b.jobs -y": "Delete Group",

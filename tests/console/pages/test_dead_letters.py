@@ -15,8 +15,9 @@ from redbroker import Admin, Connection, Producer, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
 from redbroker.console.pages.dead_letters import format_offsets, parse_offsets
 from redbroker.engine.log.log import Append
+from redbroker.operations.dead_letters.lease import BusyError
 from redbroker.operations.dead_letters.letters import generalize_cause, read_recent, resolve_span
-from redbroker.operations.dead_letters.resending import BusyError, Selection, resend
+from redbroker.operations.dead_letters.resending import Selection, resend
 from redbroker.operations.dead_letters.retries import find_waiting_retries
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.records.reader import Reader
@@ -175,7 +176,7 @@ def test_selected_letters_are_resent_and_a_second_click_changes_nothing(site: Si
     first, second = (site.post(path, **chosen).text for _ in range(2))
     assert "2 dead letters sent to <a" in first
     assert "1 dead letter not sent: no longer in the topic" in first
-    assert "2 dead letters not sent: sent before" in second
+    assert "2 dead letters not sent: resent or dismissed before" in second
     assert len(site.run(orders)) == 2
     assert site.post(path).status_code == 400
 

@@ -91,7 +91,7 @@ def test_one_letter_goes_back_to_its_group_also_with_a_corrected_value(site: Sit
             assert next(iter(form.buttons)) == "Send back to only billing"
             browser.submit("Send back to only billing")
         else:
-            browser.submit("Send this value to only shipping", value="second", value_as=None)
+            browser.submit("Send this value to only shipping", value="second")
     assert shop.count_calls() == [2, 1, 1]
     assert [group for group, order in shop.calls if order == "second"] == ["shipping"]
 
@@ -106,7 +106,9 @@ def test_a_message_runs_again_for_one_group_and_a_reload_repeats_nothing(site: S
     assert "orders:0:0 was sent to the group mail" in browser.text
     browser.open(str(browser.response.url))
     assert shop.count_calls() == [1, 1, 2]
-    assert "there is no group <b>" in site.text("/topics/orders/rerun/0/0?group=<b>")
+    unknown_group = site.get("/topics/orders/rerun/0/0?group=<b>").text
+    assert "there is no group &lt;b&gt;" in unknown_group
+    assert "<b>" not in unknown_group
 
 
 def test_a_reader_learns_of_no_group_and_sends_nothing(guarded: Site) -> None:

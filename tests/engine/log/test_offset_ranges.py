@@ -5,7 +5,11 @@ from __future__ import annotations
 import random
 
 from redbroker.engine import Engine
-from redbroker.engine.log.offset_ranges import OffsetRanges, load_resent, save_resent
+from redbroker.engine.log.dead_letter_marks import load_partition_marks, store_marks
+from redbroker.engine.log.log import Append
+from redbroker.engine.log.offset_ranges import OffsetRanges
+from redbroker.engine.metadata.topic import Topic
+from redbroker.wire.records import Record, build_batch
 
 
 def test_offsets_are_joined_to_ranges_in_any_order() -> None:
@@ -16,6 +20,9 @@ def test_offsets_are_joined_to_ranges_in_any_order() -> None:
         for _ in range(dice.randrange(30)):
             resent.add(offset := dice.randrange(25))
             model.add(offset)
+        for offset in dice.sample(range(25), 3):
+            resent.discard(offset)
+            model.discard(offset)
         assert [offset in resent for offset in range(26)] == [offset in model for offset in range(26)]
         assert resent.count(5, 20) == len(model & set(range(5, 20)))
         assert len(str(resent).split()) == sum(offset - 1 not in model for offset in model)
@@ -25,13 +32,19 @@ def test_offsets_are_joined_to_ranges_in_any_order() -> None:
         assert all(int(word.partition("-")[2]) >= 12 for word in str(resent).split())
 
 
-async def test_resent_records_are_forgotten_when_the_topic_is_deleted(engine: Engine) -> None:
+async def test_marks_are_forgotten_when_the_topic_is_deleted(engine: Engine) -> None:
+    async def load_states(topic: Topic) -> list[list[str]]:
+        states = []
+        for index in range(2):
+            marks = await load_partition_marks(engine.storage, engine.log.partitions.get(topic, index))
+            states.append([marks.get_state(offset) for offset in range(2)])
+        return states
+
     topic = await engine.topics.create("dead", 2)
-    both = [engine.log.partitions.get(topic, index) for index in range(2)]
-    resent = await load_resent(engine.storage, both[1])
-    resent.add(7)
-    await save_resent(engine.storage, both[1], resent)
-    assert [str(await load_resent(engine.storage, partition)) for partition in both] == ["", "7-7"]
+    batch = build_batch([Record(offset, 1_000, None, b"v") for offset in range(2)])
+    await engine.log.append([Append.of(topic, 1, batch)], acks=1, timeout_ms=5_000)
+    await store_marks(engine, topic, [(1, 0)], "resent")
+    await store_marks(engine, topic, [(1, 0), (1, 1)], "dismissed")
+    assert await load_states(topic) == [["open", "open"], ["resent", "dismissed"]]
     await engine.topics.delete("dead")
-    again = await engine.topics.create("dead", 2)
-    assert str(await load_resent(engine.storage, engine.log.partitions.get(again, 1))) == ""
+    assert await load_states(await engine.topics.create("dead", 2)) == [["open", "open"]] * 2
