@@ -1,4 +1,4 @@
-"""`redbroker dlq dismiss`: marks dead letters that nobody will repair, so that they no longer count."""
+"""`redbroker dlq dismiss`: marks dead letters that will not be repaired, so that they no longer count."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def dismiss(
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Dismiss dead letters that nobody will repair, so that they no longer count.
+    """Dismiss dead letters that you will not repair, so that they no longer count.
 
     They stay in their topic, marked as dismissed. `dlq resend --all` and `queue redrive` leave them out.
     `dlq resend` still sends one that you name.
