@@ -14,13 +14,14 @@ the state of its attempts:
     redbroker-origin            topic/partition/offset/timestamp in ms of the original record
     redbroker-cause             class and message of the exception
     redbroker-traceback         end of the traceback; in dead letters only
-    redbroker-rerun             a user has sent the record to this group again, so it has had no attempt yet
+    redbroker-rerun             random id, if a user has sent the record to this group again; in retry topics only
 
 With `keep_order`, a failed record gets the same headers, but waits in memory: see `handlers/ordered_executor.py`.
 """
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Sequence
 from dataclasses import KW_ONLY, dataclass, fields
 from typing import TYPE_CHECKING, Literal, NamedTuple
@@ -43,15 +44,18 @@ __all__ = [
     "format_origin",
     "parse_history",
     "parse_origin",
+    "read_rerun_id",
 ]
 
 Headers = Sequence[tuple[str, bytes | None]]
 HEADER_PREFIX = "redbroker-"
+RERUN_HEADER = HEADER_PREFIX + "rerun"
 CAUSE_LENGTH_MAX = 1_000
 TRACEBACK_BYTES_MAX = 3_000
 FAILURE_BYTES_MAX = 8_192
 """Most bytes that the headers of a failure add to a record. Retry and dead-letter topics accept that much more."""
 ATTEMPTS_MAX = 20
+RERUN_ID_LENGTH = 16
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,8 +212,9 @@ def parse_history(record: ConsumerRecord) -> History:
         topic, *numbers = origin.split("/")
         if len(numbers) == 3 and all(word.isascii() and word.isdigit() for word in numbers):
             partition, offset, timestamp_ms = (_parse_number(word.encode()) for word in numbers)
+            is_new_rerun = RERUN_HEADER in headers and HEADER_PREFIX + "cause" not in headers
             return History(
-                attempts=0 if HEADER_PREFIX + "rerun" in headers else attempts,
+                attempts=0 if is_new_rerun else attempts,
                 due_ms=_parse_number(headers.get(HEADER_PREFIX + "due-ms")),
                 topic=topic,
                 partition=partition,
@@ -264,6 +269,8 @@ def build_failure_headers(
     }
     if due_ms is not None:
         failure_headers["due-ms"] = str(due_ms)
+        if rerun_id := read_rerun_id(record):
+            failure_headers["rerun"] = rerun_id
     elif error.__traceback__ is not None:
         failure_headers["traceback"] = format_traceback(error, TRACEBACK_BYTES_MAX)
     headers = [(name, value) for name, value in record.headers if not name.startswith(HEADER_PREFIX)]
@@ -275,7 +282,7 @@ def build_failure_headers(
 def build_rerun_headers(headers: Headers, origin: History, group: str, now_ms: int) -> list[tuple[str, bytes | None]]:
     """Return the headers of a record that runs again for one group: its own ones, and those of a retry that is due."""
     rerun_headers = {
-        "rerun": "true",
+        "rerun": secrets.token_hex(RERUN_ID_LENGTH // 2),
         "attempt": "1",  # for services of 0.8, which do not know `rerun`: with 0, they would ignore the origin
         "group": group,
         "origin": format_origin(origin),
@@ -283,6 +290,14 @@ def build_rerun_headers(headers: Headers, origin: History, group: str, now_ms: i
     }
     own_headers = [(name, value) for name, value in headers if not name.startswith(HEADER_PREFIX)]
     return [*own_headers, *((HEADER_PREFIX + name, value.encode()) for name, value in rerun_headers.items())]
+
+
+def read_rerun_id(record: ConsumerRecord) -> str:
+    """Return the id that all attempts of one rerun share, or an empty string if the record is of no rerun."""
+    for name, value in record.headers:
+        if name == RERUN_HEADER and value:
+            return bytes(value[:RERUN_ID_LENGTH]).decode(errors="replace")
+    return ""
 
 
 def _parse_number(word: bytes | None) -> int:

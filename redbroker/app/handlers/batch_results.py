@@ -44,8 +44,9 @@ class BatchResults(Results):
         """
         results = self._results_by_record[record]
         if results is None:
-            original = record.origin if record.attempt > 1 else record.record
-            results = Results(self._encoder, self._buffer.identify(original))
+            is_in_retry_topic = record.record.topic != record._topic
+            origin = record.origin if record.attempt > 1 or is_in_retry_topic else None
+            results = Results(self._encoder, self._buffer.identify(record.record, origin))
             self._results_by_record[record] = results
         return results
 

@@ -21,6 +21,7 @@ import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from redbroker.app.retries import History, read_rerun_id
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
@@ -29,7 +30,6 @@ from redbroker.client.types import ConsumerRecord, OffsetAndMetadata, Sent
 from redbroker.engine.shares.delayed import ID_CHARACTERS
 
 if TYPE_CHECKING:
-    from redbroker.app.retries import History
     from redbroker.client.consumer.consumer import Consumer
     from redbroker.client.consumer.transactions import MemberTransactions
     from redbroker.client.producer.transactions import EncodedRecord
@@ -196,19 +196,23 @@ class ResultBuffer:
         earlier_results = results_by_offset.get(record.offset)
         if earlier_results is not None:
             earlier_results.close()
-        results = Results(self._encoder, self.identify(origin or record))
+        results = Results(self._encoder, self.identify(record, origin))
         results_by_offset[record.offset] = results
         return results
 
-    def identify(self, record: ConsumerRecord | History) -> str:
-        """Return a string that identifies this group and a record.
+    def identify(self, record: ConsumerRecord, origin: ConsumerRecord | History | None = None) -> str:
+        """Return a string that identifies this group and a record. Pass `origin` if the record is in a retry topic.
 
         It contains the timestamp, because another record can have the same offset after a failover truncated the log.
+        Each rerun gets another string. Otherwise its jobs would be ignored as repetitions of those of the first run.
         """
-        topic = self._encoder.engine.topics.get(record.topic)
-        timestamp_ms = max(0, record.timestamp_ms)
+        original = origin or record
+        topic = self._encoder.engine.topics.get(original.topic)
+        timestamp_ms = max(0, original.timestamp_ms)
         topic_id = None if topic is None else topic.id
-        return f"{self._consumer.config.group_id}/{topic_id}/{record.partition}/{record.offset}/{timestamp_ms}"
+        identity = f"{self._consumer.config.group_id}/{topic_id}/{original.partition}/{original.offset}/{timestamp_ms}"
+        rerun_id = read_rerun_id(record)
+        return f"{identity}/{rerun_id}" if rerun_id else identity
 
     def results_of(self, record: ConsumerRecord) -> Results:
         """Return the results of the current attempt at a record. If it has none yet, begin them."""

@@ -10,9 +10,13 @@ from typing import Any
 import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
-from redbroker import Consumer, Context, RedBroker, Retry
+from redbroker import BatchContext, Consumer, Context, RedBroker, Retry
+from redbroker.admin.over_redis import OverRedis
 from redbroker.base.retry_topics import format_group_retry_topic
+from redbroker.engine.interface import require_redis
 from redbroker.operations.dead_letters import siblings
+from redbroker.operations.dead_letters.reruns import plan_rerun, rerun
+from tests.support.servers import Server
 from tests.support.teams import Commands, Teams, running_teams
 from tests.support.waiting import until
 
@@ -205,3 +209,41 @@ def test_a_rerun_needs_each_permission_of_the_manual_before_it_changes_anything(
     assert (result.code == 0) == is_allowed, result
     assert (teams.redis(f"topic describe {rerun_topic}").code == 0) == is_allowed
     assert is_allowed or f"permission {missing.title()}" in result.err
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("batch", [None, 5])
+@pytest.mark.parametrize("succeeding_attempt", [1, 2])
+async def test_each_rerun_with_exactly_once_sends_its_delayed_job(
+    valkey: Server, batch: int | None, succeeding_attempt: int
+) -> None:
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", value=int, partitions=1)
+    reminders = app.queue("reminders", value=int)
+    reminded: list[int] = []
+
+    async def bill(order: int, ctx: Context) -> None:
+        await reminders.send(order, delay=3)
+        assert ctx.attempt == succeeding_attempt
+
+    async def bill_all(orders: list[int], ctx: BatchContext) -> None:
+        for order, record in zip(orders, ctx.records, strict=True):
+            with record:
+                await reminders.send(order, delay=3)
+                assert record.attempt == succeeding_attempt
+
+    @reminders.worker()
+    async def remind(order: int) -> None:
+        reminded.append(order)
+
+    options: dict[str, Any] = {"exactly_once": True, "retry": Retry(attempts=2), "batch": batch}
+    orders.subscribe(group="billing", **options)(bill_all if batch else bill)
+    async with app:
+        cluster = OverRedis(require_redis(app.connection.engine))
+        await orders.send(7)
+        for _ in range(2):
+            await asyncio.sleep(20)
+            plan = await plan_rerun(cluster, "billing", cluster.get_topics()["orders"], 0, 0)
+            await rerun(cluster, app.connection, plan)
+        await asyncio.sleep(20)
+    assert reminded == [7, 7, 7]
