@@ -1,17 +1,24 @@
-"""Commands show the service, process and handler behind each member. The referee is what the test has started."""
+"""Commands and pages show what runs behind each member. The referee is what the test has started."""
 
 from __future__ import annotations
 
+import re
 import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from redbroker import Connection
+from redbroker.machines.share_group import ShareHeartbeat
+from redbroker.security.acls import Operation, ResourceType
+from tests.console.users import Person, plain, with_acls
 from tests.support.command import command
+from tests.support.console import allow
 from tests.support.programs import build_warm_command
 from tests.support.servers import Server, wait_until
 from tests.support.worker_process import WorkerProcess
@@ -131,3 +138,59 @@ def test_the_setting_or_the_application_id_names_a_service_with_streams(
     describe = ("group", "describe", "shop", "--storage", valkey.url)
     assert list_labels(wait_for_members(1, *describe)) == [(name, process, "streams")]
     assert f"service {shown_name}  process {process}" in command(*describe).out
+
+
+def list_cells(html: str, element_id: str) -> list[list[str]]:
+    """Return the text in the cells of the first table at or after an element."""
+    table = html.partition(f'id="{element_id}"')[2].partition("</table>")[0].partition("</thead>")[2]
+    rows = []
+    for row in table.split("<tr>")[1:]:
+        cells = re.split(r"<td[^>]*>", row)[1:]
+        rows.append([plain(cell).replace(" ,", ",") for cell in cells])
+    return rows
+
+
+def test_the_console_shows_services_as_text_and_only_in_groups_that_the_user_may_see(
+    valkey: Server, tmp_path: Path, stack: ExitStack
+) -> None:
+    name = "<b>shop</b>"
+    write_service(tmp_path, valkey.url, f"service_name={name!r}")
+    processes = sorted(start_service(stack, tmp_path) for _ in range(2))
+    wait_for_members(4, "group", "describe", "billing", "--storage", valkey.url)
+    wait_for_members(2, "queue", "describe", "mails", "--storage", valkey.url)
+    site = stack.enter_context(with_acls(valkey, allow_everyone_if_no_acl_found=False))
+
+    def get_page(user: str, path: str) -> str:
+        return Person(site, user).get(path).text
+
+    async def join_without_label(connection: Connection) -> None:
+        heartbeat = ShareHeartbeat("plain", 0, topics=("mails",), client_id="rdkafka", client_host="10.0.0.7")
+        await connection.engine.groups.share_heartbeat("mails", heartbeat)
+
+    site.run(join_without_label)
+    overview = get_page("root", "/")
+    assert list_cells(overview, "services") == [[name, ", ".join(processes), "billing, mails"]]
+    assert "and 1 unnamed member" in overview
+
+    group_page = get_page("root", "/group?name=billing")
+    assert "in 2 processes" in group_page
+    assert [row[:3] for row in list_cells(group_page, "members")] == [
+        [name, processes[0], "bill"],
+        ["", "", "refund"],
+        [name, processes[1], "bill"],
+        ["", "", "refund"],
+    ]
+    mixed_page = get_page("root", "/group?name=mails")
+    assert list_cells(mixed_page, "members")[-1][-1] == "plain rdkafka at 10.0.0.7"
+    assert "processes</small>" not in mixed_page
+    queue_rows = list_cells(get_page("root", "/queues/mails"), "members")
+    assert sorted(row[:2] for row in queue_rows) == sorted(
+        [["10.0.0.7", "–"], *([process, name] for process in processes)]
+    )
+    assert [row[2] for row in list_cells(get_page("root", "/groups"), "groups")] == [name, name]
+
+    assert "shop" not in get_page("alice", "/")
+    site.run(partial(allow, name="billing", kind=ResourceType.GROUP, operation=Operation.DESCRIBE))
+    overview = get_page("alice", "/")
+    assert list_cells(overview, "services") == [[name, ", ".join(processes), "billing"]]
+    assert "unnamed" not in overview

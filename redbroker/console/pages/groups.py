@@ -13,6 +13,7 @@ from redbroker.admin.groups import build_not_found_error
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.groups import is_application, load_snapshot
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
+from redbroker.admin.services import list_processes, list_running_labels
 from redbroker.base.errors import KafkaError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user
@@ -58,10 +59,12 @@ async def show_groups(request: Request) -> Response:
     stored_groups = await gather_results(console.engine.groups.get(row["group"]) for row in rows)
     # The member count is None if the group could not be read, and 0 if it no longer exists.
     for row, group in zip(rows, stored_groups, strict=True):
+        row["services"] = []
         if isinstance(group, KafkaError):
             row["members"] = None
         elif group:
             row["members"] = len(group.members)
+            row["services"] = sorted({label.service for label in list_running_labels(group) if label})
         else:
             row["members"] = 0
         sees_all_topics = user.sees_whole_group(row["group"], console.history.lag_rows)
@@ -143,9 +146,11 @@ async def show_group(request: Request) -> Response:
     retry_topics = set(find_own_retry_topics(name, topics))
     folded_topics = set() if shows_retries else retry_topics
     partitions = [row for row in snapshot["partitions"] if row["lag"] or row["topic"] not in folded_topics]
+    processes = list_processes(snapshot["members"])
     # Copy the members, and format their partitions as ranges for display.
-    members = [dict(member) for member in snapshot["members"][:MEMBERS_MAX]]
-    for row, member in zip(members, snapshot["members"], strict=False):
+    sorted_members = [member for process in processes for member in process.members]
+    members = [dict(member) for member in sorted_members[:MEMBERS_MAX]]
+    for row, member in zip(members, sorted_members, strict=False):
         for role in ("assigned", "standby"):
             # A member that reads nothing but retry topics must not look idle.
             shown_topics = [topic for topic in member[role] if topic not in folded_topics] or member[role]
@@ -156,6 +161,9 @@ async def show_group(request: Request) -> Response:
         "groups/group.html",
         group=snapshot,
         members=members,
+        # It is unknown which members without a label share a process.
+        process_count=len(processes) if all(process.name for process in processes) else None,
+        members_by_id={member["member"]: member for member in snapshot["members"]},
         partitions=sorted(furthest_behind, key=lambda row: (row["topic"], row["partition"])),
         partition_count=len(partitions),
         retry_topic_count=len(retry_topics),

@@ -1,4 +1,4 @@
-"""The first page: whether all is well, and what runs: workers, Redis masters, the busiest topics, and late groups.
+"""The first page: whether all is well, and what runs: services, workers, Redis masters, busy topics, late groups.
 
 Each part waits a second for Redis at most, so the page also opens while a server hangs, and names it.
 """
@@ -14,6 +14,7 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin.folding import find_retry_topics, fold_lag_rows, list_readers
+from redbroker.admin.services import list_services
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.broker.authorizer import CLUSTER_NAME
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
 
 ROWS = 8
 """Topics, groups and workers that the page lists. The other pages have all."""
+SERVICES_MAX = 50
 WAIT_S = 1.0
 NEW_DEAD_LETTERS_S = 600
 """The overview reports a dead-letter topic only if its newest message is at most this old."""
@@ -61,7 +63,7 @@ NO_VOTER = Health(STOPPED, "no voter replies, so no other master can be selected
 
 
 async def show_overview(request: Request) -> Response:
-    """Show the problems of the cluster, and its workers, masters, topics and groups, as far as the user may: `/`."""
+    """Show the problems of the cluster, and what runs in it, as far as the user may: `/`."""
     console = get_console(request)
     user = get_user(request)
     engine = console.engine
@@ -103,6 +105,7 @@ async def show_overview(request: Request) -> Response:
     topics = [row for row in all_topics if row["topic"] not in retry_topics]
     await correct_message_counts(console, topics[:ROWS], topic_field="topic")
     lagging_rows = sorted((row for row in fold_lag_rows(lag_rows) if row["lag"]), key=lambda row: -(row["lag_s"] or 0))
+    labels_by_group = {group: labels for group, labels in history.labels.items() if user.sees_group(group)}
     return render_page(
         request,
         "overview.html",
@@ -123,6 +126,9 @@ async def show_overview(request: Request) -> Response:
         any_topic=not sees_cluster or bool(engine.topics.all()),
         rate=sum(row["rate"] or 0 for row in all_topics),
         group_count=len({row["group"] for row in lag_rows}),
+        services=list_services(labels_by_group),
+        services_max=SERVICES_MAX,
+        unnamed_count=sum(labels.count(None) for labels in labels_by_group.values()),
         late=lagging_rows[:ROWS],
         late_count=len({row["group"] for row in lagging_rows}),
         findings=group_alike_findings(findings) if isinstance(findings, list) else [],
