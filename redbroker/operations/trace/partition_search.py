@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -33,9 +34,9 @@ SHRINK_FACTOR = 8
 EMPTY_READS_MAX = 50
 EMPTY_READ_DELAY_S = 0.1
 """Through the Kafka port, a read is empty while its records come from the bucket, or while a quota is used up."""
-TURN_BYTES = 256 << 10
+TURN_S = 0.005
 TURN_RECORDS = 1_000
-"""After decompressing or decoding so much, other tasks get their turn."""
+"""Other tasks get their turn between batches after this time, and within a batch after so many records."""
 FOUND_BYTES_MAX = 32 << 20
 """A search is full when its records have so many bytes."""
 
@@ -182,7 +183,7 @@ class PartitionSearch:
     async def _search_batches(self, batches: list[StoredBatch], window: Window) -> None:
         """Add the matches in these batches to the window, and a fault for each batch that cannot be decoded."""
         window.read_bytes += sum([len(stored.batch) for stored in batches])
-        turn_bytes = 0
+        turn_end_s = time.monotonic() + TURN_S
         for stored in select_candidates(batches, self._matcher.needles):
             if stored.base_offset >= window.end:
                 break
@@ -194,10 +195,9 @@ class PartitionSearch:
                 window.faults.append(
                     f"{offsets} of {self._topic.name}:{self.cursor.partition} cannot be searched: {reason}"
                 )
-            turn_bytes += len(stored.batch)
-            if turn_bytes > TURN_BYTES:
-                turn_bytes = 0
+            if time.monotonic() > turn_end_s:
                 await asyncio.sleep(0)
+                turn_end_s = time.monotonic() + TURN_S
 
     async def _search_batch(self, stored: StoredBatch, window: Window) -> None:
         """Add the matches in one batch to the window. Raises KafkaError if the batch cannot be decoded."""

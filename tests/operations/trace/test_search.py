@@ -16,6 +16,8 @@ from redbroker.admin.cluster import Cluster
 from redbroker.admin.over_redis import OverRedis
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.engine import Engine
+from redbroker.engine.janitor.compaction import Compaction
+from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.loads import counting_loads
 from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.metadata.topic import Topic
@@ -27,7 +29,7 @@ from redbroker.wire.compression import CODECS
 from redbroker.wire.partitioner import choose_partition
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch
 from tests.support.engines import engine_on
-from tests.support.log_transactions import LogWriter
+from tests.support.log_transactions import LogWriter, read_committed
 from tests.support.repetitions import seeds
 from tests.support.tiered import copied_topic, local_range, tiered_engine
 
@@ -360,6 +362,29 @@ async def test_a_cursor_is_not_used_for_a_new_topic_of_the_same_name(engine: Eng
     search = await search_all(cluster, cursor)
     assert search.found == []
     assert search.progress.complete_topics == set()
+
+
+@pytest.mark.parametrize("seed", seeds(quick=2, total=40))
+async def test_a_compacted_topic_gives_what_a_consumer_reads(
+    valkey: Any, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    draw = random.Random(seed)
+    monkeypatch.setattr(partition_search, "WINDOW_BYTES_MIN", 100)
+    monkeypatch.setattr(partition_search, "WINDOW_BYTES_MAX", 1_000)
+    async with engine_on(valkey, compaction_cpu_share=1) as engine:
+        topic = await engine.topics.create("stock", 1, {"cleanup.policy": "compact"})
+        for _ in range(60):
+            key_count = draw.choice([2, 2, 10_000])  # most batches lose all their records
+            keys = [b"%d" % draw.randrange(key_count) for _ in range(draw.randint(1, 20))]
+            records = [Record(index, 1_000, key, b"x", [("id", KEY)]) for index, key in enumerate(keys)]
+            await append(engine, topic, 0, build_batch(records, draw.choice(list(CODECS))))
+        partition = engine.log.partitions.get(topic, 0)
+        while await Compaction(engine.storage, engine.log.partitions, partition, engine.settings, JanitorStats()).run():
+            pass
+        offsets = [offset for offset, _ in await read_committed(engine.log, topic)]
+        search = await search_all(OverRedis(engine))
+    assert len(offsets) < offsets[-1]
+    assert [found.record.offset for found in search.found] == offsets
 
 
 async def test_records_in_the_bucket_are_found(valkey: Any, tmp_path: Path) -> None:
