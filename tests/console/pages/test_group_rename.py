@@ -57,7 +57,7 @@ def test_a_group_is_renamed_in_steps_and_then_deleted(site: Site, monkeypatch: p
 def test_a_plain_deletion_leaves_the_retry_topics(site: Site) -> None:
     site.run(fill)
     browser = TextBrowser(site, "/group/delete?name=billing")
-    assert "That loses 3 unfinished retry records." in browser.text
+    assert "Deleting them loses 3 unfinished retry records." in browser.text
     browser.submit("Delete the group")
     assert site.get(f"/topics/{RETRIES}").status_code == 200
 
