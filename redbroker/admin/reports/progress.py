@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, TypedDict
 
 import orjson
 
+from redbroker.admin.reports.applications import get_application_store
 from redbroker.base.errors import UsageError
 from redbroker.base.retry_topics import list_retry_stems
 from redbroker.base.types import split_into_chunks
@@ -64,6 +65,8 @@ class ProgressRow(TypedDict):
     kind: Literal["consumer", "share", "queue"]
     members: int
     is_paused: bool
+    takes_reruns: bool
+    """Whether it may be a group of `subscribe`, to which a record can be sent alone."""
     commits: list[tuple[str, int, int]]
     """Topic, partition and offset, also in its retry topics. In a response of a worker, each is a list."""
     has_hidden_retries: bool
@@ -158,6 +161,7 @@ async def _load_consumer_rows(
                 "kind": "consumer",
                 "members": len(group.members),
                 "is_paused": False,
+                "takes_reruns": group.type == "consumer" and await get_application_store(engine).read(name) is None,
                 "commits": offsets,
                 "has_hidden_retries": len(readable_topics) < len(retry_topics),
                 "dead_letter_topic": None,
@@ -190,6 +194,7 @@ async def _load_share_row(
         "kind": "queue" if name in (topic.name, queue_of(topic.name)) else "share",
         "members": len(group.members),
         "is_paused": engine.topics.configs.is_paused(name),
+        "takes_reruns": False,
         "commits": [],
         "has_hidden_retries": False,
         "dead_letter_topic": dead_letter_topic,

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING
 
@@ -13,6 +14,7 @@ from redbroker.base.types import split_into_chunks
 from redbroker.engine.loads import limit_page_bytes
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA_PREFIX
 from redbroker.operations.dead_letters.letters import TOPICS_AT_ONCE, find_dead_letter_topics
+from redbroker.operations.records.nearest import read_nearest_record
 from redbroker.operations.records.payload import Payload
 from redbroker.operations.records.reader import Reader
 from redbroker.operations.trace.copies import classify_record
@@ -33,7 +35,7 @@ CLOCK_ERROR_MS = 3_600_000
 UNSTABLE_S = 1.0
 """How long a read waits for the end of an open transaction, or for replicas."""
 POLL_S = 0.05
-DEAD_LETTER_NAME = re.compile(r"dlq|dlt|dead", re.IGNORECASE)
+DEAD_LETTER_NAME = re.compile(r"(^|[._-])(dlq|dlt|dead[._-]?letters?)($|[._-])", re.IGNORECASE)
 GONE_CODES = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode.UNKNOWN_TOPIC_ID})
 
 
@@ -47,13 +49,27 @@ async def select_dead_letter_topics(cluster: Cluster, topics: Sequence[Topic]) -
     return named_topics + await find_dead_letter_topics(cluster, other_topics)
 
 
+async def has_lost_records_since(cluster: Cluster, topic: Topic, time_ms: int) -> bool:
+    """Return whether records that are newer than `time_ms` may have been deleted from the start of a topic."""
+    logs = await cluster.load_bounds(topic, range(topic.partitions), fail_fast=True)
+    for partition, log in enumerate(logs):
+        if isinstance(log, KafkaError) or not log.log_start_offset:
+            continue
+        first_record = await read_nearest_record(cluster, topic, partition, log.log_start_offset, step=1)
+        if first_record is None or first_record.timestamp >= time_ms:
+            return True
+    return False
+
+
 class CopyReader:
     """Finds the copies of some originals, within one budget of bytes and time for all its reads."""
 
     def __init__(self, cluster: Cluster, originals: Collection[Original]) -> None:
         self._cluster = cluster
         self._originals = frozenset(originals)
-        self._since_ms = max(0, min(original.timestamp_ms for original in originals) - CLOCK_ERROR_MS)
+        oldest_ms = min(original.timestamp_ms for original in originals)
+        now_ms = time.time_ns() // 1_000_000
+        self._since_ms = max(0, min(oldest_ms, now_ms) - CLOCK_ERROR_MS)
         # Each copy has one of these in its headers, so other batches need not be decoded.
         origins = ["/".join(map(str, original.position)) + "/" for original in originals]
         self._pattern = re.compile("|".join(map(re.escape, [*origins, KAFKA_PREFIX, RESENT_HEADER])).encode())

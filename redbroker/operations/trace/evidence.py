@@ -24,7 +24,7 @@ from redbroker.base.types import split_into_chunks
 from redbroker.jobs.records import GENERATED_ID, ID_HEADER
 from redbroker.operations.dead_letters.letters import load_marks
 from redbroker.operations.dead_letters.retries import RETRY_TOPIC
-from redbroker.operations.trace.copy_reader import CopyReader, select_dead_letter_topics
+from redbroker.operations.trace.copy_reader import CopyReader, has_lost_records_since, select_dead_letter_topics
 from redbroker.operations.trace.outcomes import GroupProgress
 
 if TYPE_CHECKING:
@@ -51,6 +51,8 @@ class Evidence:
     """By the topic of the originals, and then by group."""
     reads_all_topics: bool = True
     """Whether the user may read topics of any name. Otherwise, dead letters can be in topics that are hidden."""
+    trimmed_topics: list[str] = field(default_factory=list)
+    """The dead-letter topics that have lost records which may be newer than one of the originals."""
 
 
 async def load_evidence(cluster: Cluster, found_copies: Sequence[Copy], may_read: Callable[[str], bool]) -> Evidence:
@@ -153,6 +155,7 @@ class _Round:
         progress.commits = {(topic, partition): offset for topic, partition, offset in row["commits"]}
         records = {(record["partition"], record["offset"]): record for record in row["records"]}
         progress.share_records = {**progress.share_records, **records}
+        progress.takes_reruns = row["takes_reruns"]
         if row["is_paused"]:
             progress.idle_reason = "The queue is paused."
         elif not row["members"]:
@@ -217,6 +220,10 @@ class _Round:
             for groups in self.evidence.progress.values():
                 for progress in groups.values():
                     progress.doubt = progress.doubt or problem
+        oldest_ms = min(copy.original.timestamp_ms for copy in self.evidence.copies)
+        for topic in topics:
+            if await has_lost_records_since(self._cluster, topic, oldest_ms):
+                self.evidence.trimmed_topics.append(topic.name)
 
 
 def _find_lowest_commits(topic: Topic, groups: Collection[GroupProgress]) -> Mapping[int, int]:

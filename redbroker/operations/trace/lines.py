@@ -24,7 +24,7 @@ State = Literal[
     resent     its dead letter was resent, and the copy was not found: it is corrected, or newer than the search
     dismissed  its dead letter was dismissed
     cancelled  it is a job that was cancelled
-    unknown    the group has passed it, but it may have failed. `Outcome.detail` says why that is not known
+    unknown    it may have succeeded or failed. `Outcome.detail` says why that is not known
 """
 
 
@@ -58,7 +58,7 @@ class Outcome:
     detail: str = ""
     """A sentence that explains the state, or nothing."""
     can_rerun: bool = False
-    """Whether it is a consumer group that has passed the record, so that running it again makes sense."""
+    """Whether it is a group of `subscribe` that has passed the record, so that running it again makes sense."""
 
 
 @dataclass(frozen=True, slots=True)

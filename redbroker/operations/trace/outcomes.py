@@ -20,6 +20,8 @@ if TYPE_CHECKING:
     from redbroker.operations.trace.lines import RecordPosition
 
 NO_DEAD_LETTERS = "It has ended, but may have failed: the group keeps no dead letters."
+NO_PROGRESS = "It has a retry, but the group is deleted, or you may not read the topic of the original."
+AFTER_REPAIR = "It had failed, and was sent again."
 HANDLED_AGAIN = "The group has handled it again since, but this dead letter is still open."
 
 
@@ -36,6 +38,7 @@ class GroupProgress:
     """By topic and partition."""
     share_records: Mapping[tuple[int, int], ShareRecordRow] = field(default_factory=dict)
     """By partition and offset."""
+    takes_reruns: bool = False
     keeps_dead_letters: bool = True
     """False for a share group that finishes a failed record without a copy. A consumer stops at such a record."""
     has_deleted_repairs: bool = False
@@ -71,7 +74,19 @@ def decide_outcome(
     if letters:
         outcome = replace(outcome, dead_letter=(open_letters or letters)[-1].position)
     has_original = any(copy.kind == "original" for copy in deliveries)
-    return replace(outcome, can_rerun=progress.kind == "consumer" and has_original and not unfinished)
+    return replace(outcome, can_rerun=progress.takes_reruns and has_original and not unfinished)
+
+
+def decide_without_progress(
+    group: str, copies: Sequence[Copy], letter_states: Mapping[RecordPosition, DeadLetterState]
+) -> Outcome:
+    """Return what became of a record in a group that has a retry or dead letter of it, but no known offsets."""
+    own_copies = [copy for copy in copies if copy.group == group and copy.kind in ("retry", "dead letter")]
+    newest = max(own_copies, key=_rank_by_age)
+    if newest.kind == "retry":
+        return Outcome(group, "unknown", newest.attempts, newest.error, retry=newest.position, detail=NO_PROGRESS)
+    letters = [copy for copy in own_copies if copy.kind == "dead letter"]
+    return decide_outcome(GroupProgress(group), letters, letter_states)
 
 
 def _rank_by_age(copy: Copy) -> tuple[bool, int, int, int]:
@@ -119,11 +134,12 @@ def _describe_closed(
 ) -> Outcome:
     """Return the outcome of a record that has no open copy, and whose newest dead letter is resent or dismissed."""
     if _has_repair_after(letter, deliveries):
-        return _describe_finished(progress, deliveries)
+        outcome = _describe_finished(progress, deliveries)
+        return replace(outcome, detail=AFTER_REPAIR) if outcome.state == "done" else outcome
     if letter_state == "dismissed":
         return Outcome(progress.group, "dismissed", letter.attempts, letter.error)
     if progress.has_deleted_repairs:
-        return Outcome(progress.group, "done")
+        return Outcome(progress.group, "done", detail=AFTER_REPAIR)
     return Outcome(progress.group, "resent", letter.attempts, letter.error)
 
 

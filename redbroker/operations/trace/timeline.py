@@ -13,7 +13,7 @@ from redbroker.operations.trace.copies import classify_record
 from redbroker.operations.trace.delayed_jobs import find_delayed_copies
 from redbroker.operations.trace.evidence import NO_MEMBERS, Evidence, load_evidence
 from redbroker.operations.trace.lines import Line, Timeline
-from redbroker.operations.trace.outcomes import GroupProgress, decide_outcome
+from redbroker.operations.trace.outcomes import GroupProgress, decide_outcome, decide_without_progress
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -54,6 +54,9 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
         copies_by_original[copy.original].append(copy)
     lines = [_build_line(related, evidence, cluster.caller.sees_group) for related in copies_by_original.values()]
     notes = [f"Not all delayed jobs of {name} were searched." for name in delayed.unfinished_topics]
+    if evidence.trimmed_topics and any(outcome.state == "done" for line in lines for outcome in line.outcomes):
+        names = ", ".join(evidence.trimmed_topics)
+        notes.append(f"Old dead letters were deleted from {names}. A record that has become one of them seems done.")
     if not evidence.reads_all_topics:
         notes.append(HIDDEN_TOPICS_NOTE)
     return Timeline(sorted(lines, key=_rank_by_time), notes)
@@ -67,15 +70,15 @@ def _build_line(copies: Sequence[Copy], evidence: Evidence, sees_group: Callable
     """Return the line for all known copies of one record."""
     shown = min(copies, key=lambda copy: (copy.kind != "original", copy.record.timestamp))
     timestamp_ms, origin, delayed_id = shown.original
+    timestamp_ms = min(timestamp_ms, max(0, shown.record.timestamp))  # the headers of a copy can have any number
     groups = dict(evidence.progress.get(origin.topic, {}))
     if not any(copy.kind in ("original", "resent") for copy in copies):
         # The original may be deleted, or be another record than the copies say. So they speak only for their groups.
         groups = {copy.group: groups[copy.group] for copy in copies if copy.group in groups}
     outcomes = [decide_outcome(progress, copies, evidence.letter_states) for progress in groups.values()]
-    for group in {copy.group for copy in copies if copy.kind == "dead letter"} - groups.keys():
-        if sees_group(group):
-            letters = [copy for copy in copies if copy.kind == "dead letter"]
-            outcomes.append(decide_outcome(GroupProgress(group), letters, evidence.letter_states))
+    failed_groups = {copy.group for copy in copies if copy.kind in ("retry", "dead letter")}
+    for group in filter(sees_group, failed_groups - groups.keys()):
+        outcomes.append(decide_without_progress(group, copies, evidence.letter_states))  # noqa: PERF401
     queue = next((progress.group for progress in groups.values() if progress.kind == "queue"), "")
     if delayed_id and not queue:  # no process of its queue has started yet, so it has no group
         queue = queue_of(origin.topic)
