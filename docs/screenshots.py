@@ -1,6 +1,6 @@
 """Take the pictures of docs/guides/console.md: `make docs` does it if Chromium is installed.
 
-The pictures show examples/shop.py after a minute, in a console of its own.
+The pictures show examples/shop.py after a minute, in a console of its own. That of a trace shows examples/services.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from typing import Any
 
 IMAGES = Path(__file__).parent / "images"
 SHOP_S = 75
+TRACE_S_MAX = 120
 PAGES = {
     "overview": "/",
     "messages": "/topics/orders?by=field&field=customer&q=Chiara",
@@ -62,6 +63,25 @@ def picture_of_a_user(browser: Any, environment: dict[str, str]) -> None:
             worker.terminate()
 
 
+def picture_of_a_trace(browser: Any) -> None:
+    """Run examples/services, and save the trace of the order that is paid but not shipped."""
+    command = [sys.executable, "-m", "examples.services"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as services:
+        try:
+            assert services.stdout is not None
+            url = next(line.split()[1] for line in services.stdout if line.startswith("console"))
+            tab = browser.new_page(viewport={"width": 1180, "height": 680}, device_scale_factor=1.25)
+            for _ in range(TRACE_S_MAX):
+                tab.goto(f"{url}trace?value=2")
+                if tab.locator(".verdict .badge").all_inner_texts() == ["3 done", "1 dead"]:
+                    tab.screenshot(path=IMAGES / "console-trace.png")
+                    return
+                time.sleep(1)
+            raise TimeoutError("The trace of order 2 does not show that only shipping has failed.")
+        finally:
+            services.terminate()
+
+
 def main() -> None:
     """Run a broker and the shop, and save a picture of each page."""
     program = shutil.which("chromium")
@@ -97,6 +117,7 @@ def main() -> None:
                     tab.wait_for_timeout(3_000)
                     tab.screenshot(path=IMAGES / f"console-{name}.png")
                 picture_of_a_user(browser, environment)
+                picture_of_a_trace(browser)
                 browser.close()
         finally:
             for process in (shop, dev):

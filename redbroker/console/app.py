@@ -41,6 +41,7 @@ from redbroker.console.pages import (
     topic,
     topic_changes,
     topics,
+    trace,
     transactions,
     users,
 )
@@ -75,7 +76,7 @@ NO_MEMORY = "This page needs more memory than the console may use; fix: show few
 
 PAGE_MODULES = (
     acls, audit, charts, dead_letters, dismissing, find, group_changes, group_rename, groups, keys, memory, message,
-    messages, overview, produce, queues, quotas, rerunning, resending, streams, topic, topic_changes, topics,
+    messages, overview, produce, queues, quotas, rerunning, resending, streams, topic, topic_changes, topics, trace,
     transactions, users,
 )  # fmt: skip
 

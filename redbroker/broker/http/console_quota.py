@@ -32,7 +32,7 @@ LOADED_BYTES_HEADER = b"x-redbroker-loaded-bytes"
 WAIT_S_MAX = 10.0
 """The longest that a page waits for the quota. The HTTP port closes a connection after 30 s."""
 RECORD_PAGES = re.compile(
-    r"/dead-letters|/group/rename|/queues/.|/topics/[^/]++(?!/(partitions|groups|configs|change|delete))"
+    r"/dead-letters|/trace|/group/rename|/queues/.|/topics/[^/]++(?!/(partitions|groups|configs|change|delete))"
 )
 """The pages that wait for the quota. All others stay open, so that an overdrawn user can still see and repair."""
 OVERDRAWN = (

@@ -1,6 +1,6 @@
 """The search field at the top of all pages: finds queues, topics, groups and streams by a part of their name.
 
-The page for unknown addresses offers the similar ones.
+Any other string leads to its trace. The page for unknown addresses offers the similar names.
 """
 
 from __future__ import annotations
@@ -43,10 +43,20 @@ class Link(NamedTuple):
 
 
 async def show_matches(request: Request) -> Response:
-    """Show links to all that has a string in its name: `/find?name=…`. If there is only one, open it at once."""
-    name = request.query_params.get("name", "").strip()
+    """Show links to all that has a string in its name: `/find?name=…`. If there is only one, open it at once.
+
+    With `/find?q=…`, the string may also be a key. Its trace opens if no name contains it, or if it is a
+    number with which no name begins.
+    """
+    may_be_key = "q" in request.query_params
+    name = request.query_params.get("q" if may_be_key else "name", "").strip()
     matches = await find_links(request, name, select_containing)
-    if len(matches) == 1:
+    # A short key is often inside a name by chance, as 2 is in `orders.billing.retry-2`.
+    begins_a_name = any(link.name.casefold().startswith(name.casefold()) for link in matches)
+    may_be_chance = may_be_key and not begins_a_name
+    if may_be_chance and (not matches or name.isdigit()):
+        return RedirectResponse(f"/trace?{urlencode({'value': name})}", 303)
+    if len(matches) == 1 and not may_be_chance:
         return RedirectResponse(matches[0].url, 303)
     return render_page(request, "find.html", name=name, links=matches[:SHOWN_MAX], count=len(matches))
 

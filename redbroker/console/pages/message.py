@@ -12,6 +12,7 @@ from redbroker.base.errors import UsageError, value_or_raise
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.console.access import Permission
 from redbroker.console.context import get_console, get_user, is_from_console, load_topic
+from redbroker.console.pages.trace import build_key_trace_url
 from redbroker.console.rendering import render_page
 from redbroker.console.search.matching import EVERYTHING
 from redbroker.console.search.scanning import Scan
@@ -108,6 +109,7 @@ async def show_message(request: Request) -> Response:
         message=message_or_reason,
         headers_max=HEADERS_MAX,
         display_bytes=display_bytes,
+        build_key_trace_url=build_key_trace_url,
         registry_problem=await console.load_schemas([message_or_reason.record]),
         key=console.decode_for_display(message_or_reason.record, "key"),
         value=console.decode_for_display(message_or_reason.record, "value"),

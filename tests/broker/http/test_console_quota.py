@@ -55,7 +55,7 @@ async def test_a_page_ends_early_and_uses_the_quota_of_its_user(site: Site) -> N
     assert LOADED_BYTES_HEADER.decode() not in page.headers
     assert is_throttled(server, "ann")
 
-    for path in ("/topics/files", "/topics/files/keys", "/dead-letters", "/queues/files?state=waiting"):
+    for path in ("/topics/files", "/topics/files/keys", "/dead-letters", "/queues/files?state=waiting", "/trace"):
         refused = await client.get(path, auth=ANN)
         assert (refused.status_code, CONSUMER_BYTES in refused.text) == (429, True)
     for path in ("/", "/queues", "/topics/files/configs", "/access/quotas"):

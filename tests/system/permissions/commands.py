@@ -85,6 +85,7 @@ def list_console_actions() -> list[Action]:
     return [
         use_console("/queues", frozenset()),
         use_console(page, frozenset()),
+        use_console("/trace?value=retrying&values=1", frozenset()),
         *(use_console(f"{page}?state={state}", to_read(name)) for state in ("waiting", "retrying", "delayed")),
         use_console(page, on_group("alter_configs", name), {"change": "pause"}),
         use_console("/queues/b.jobs", on_group("alter_configs", "b.jobs"), {"change": "resume"}, queue="b.jobs"),

@@ -1,0 +1,240 @@
+"""The trace of a key in the console: the time line, its links, and a search that takes several requests."""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+from urllib.parse import parse_qs, urlencode, urlsplit
+
+import pytest
+
+from redbroker import Connection, Producer, RedBroker, Retry
+from redbroker.console.pages import trace
+from redbroker.console.pages.trace import build_key_trace_url
+from redbroker.console.values import DisplayedBytes
+from redbroker.engine.groups.offsets import Commit
+from redbroker.operations.trace.search import Budget
+from redbroker.security.acls import Operation, ResourceType
+from tests.console.test_templates import GROUP, HOSTILE, OUT_OF_SIGHT, PHONE, check_markup
+from tests.console.text_browser import Page, TextBrowser
+from tests.console.users import plain, text_of
+from tests.support.console import Site, allow, as_alice, running_console
+from tests.support.servers import Server, wait_until
+
+PLACED_MS = 1_790_000_000_000
+TOPIC_COUNT = 14
+"""A request with the smallest budget reads four partitions, so these take four requests."""
+
+
+def build_failure(group: str, cause: str, origin: str) -> dict[str, str]:
+    """Return the headers of a dead letter."""
+    failure = {"attempt": "3", "group": group, "cause": cause, "origin": origin}
+    return {f"redbroker-{name}": text for name, text in failure.items()}
+
+
+async def fill(connection: Connection) -> None:
+    """Store order 7: billing has handled it, shipping has failed on its payment, and mails has not come so far."""
+    engine = connection.engine
+    for name in ("orders", "payments", "payments.dlq", "notes"):
+        await engine.topics.create(name, 1)
+    paid_ms = PLACED_MS + 250
+    failure = build_failure("shipping", "LookupError: no carrier", f"payments/0/0/{paid_ms}")
+    async with Producer(connection) as producer:
+        await producer.send("orders", b"placed", key=b"7", timestamp_ms=PLACED_MS)
+        await producer.send("orders", b"another order", key=b"77", timestamp_ms=PLACED_MS)
+        await producer.send("payments", b"paid", key=b"ann", headers={"order": "7"}, timestamp_ms=paid_ms)
+        await producer.send("payments.dlq", b"paid", key=b"ann", headers={"order": "7"} | failure)
+        await producer.send("notes", b"call about order 7", timestamp_ms=PLACED_MS + 90_000)
+    await engine.offsets.commit("billing", [Commit("orders", 0, 2)])
+    await engine.offsets.commit("shipping", [Commit("payments", 0, 1)])
+    await engine.offsets.commit("mails", [Commit("payments", 0, 0)])
+
+
+async def fill_many_topics(connection: Connection) -> None:
+    """Store one message with the key 7 in each of many topics."""
+    async with Producer(connection) as producer:
+        for number in range(TOPIC_COUNT):
+            await connection.engine.topics.create(f"step-{number}", 1)
+            await producer.send(f"step-{number}", b"x", key=b"7", timestamp_ms=PLACED_MS + number)
+
+
+@pytest.fixture
+def short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each request reads as little as possible, and a click sends two of them."""
+    monkeypatch.setattr(trace, "STEP_BUDGET", Budget(seconds=0))
+    monkeypatch.setattr(trace, "STEPS_MAX", 2)
+
+
+def list_lines(markup: str) -> list[str]:
+    """Return the text of each card of a time line."""
+    return [plain(card) for card in re.findall(r"<article.*?</article>", markup, re.S)]
+
+
+def test_the_time_line_says_what_each_group_did_and_leads_to_the_repair(site: Site) -> None:
+    site.run(fill)
+    browser = TextBrowser(site, "/find?q=7")
+    assert browser.path == "/trace"
+    order, payment = list_lines(browser.response.text)
+    assert order == "orders 0:0 placed billing done Run again…"
+    assert payment.startswith("payments 0:0 found in header order paid mails waiting")
+    assert "shipping dead after 3 failed attempts Repair… LookupError: no carrier" in payment
+    assert "Failed in shipping 2 messages 1 done 1 waiting 1 dead" in browser.text
+    assert "Searched 5 messages in 4 topics, back to the oldest one." in browser.text
+    assert "+ 250 ms" in browser.text
+    assert Page(browser.response.text).links["payments 0:0"] == "/topics/payments/messages/0/0"
+    browser.follow("Repair…")
+    assert browser.path == "/dead-letters/payments.dlq/0/0"
+    browser.open("/trace?value=7")
+    browser.follow("Run again…")
+    assert (browser.path, browser.response.url.params["group"]) == ("/topics/orders/rerun/0/0", "billing")
+
+
+def test_values_are_searched_only_on_request(site: Site) -> None:
+    site.run(fill)
+    browser = TextBrowser(site, "/trace?value=call")
+    assert "Nothing found The trace has looked into keys and headers." in browser.text
+    browser.follow("Search in values, too")
+    assert list_lines(browser.response.text) == ["notes 0:0 found in value call about order 7"]
+
+
+def test_a_job_is_shown_with_its_state(site: Site) -> None:
+    async def send(connection: Connection) -> None:
+        app = RedBroker(connection)
+
+        @app.queue("labels", retry=Retry(attempts=1)).function
+        async def print_label(order: str) -> None: ...
+
+        async with app.sending():
+            await print_label.send("A-7")
+
+    site.run(send)
+    browser = TextBrowser(site, "/trace?value=A-7&values=1")
+    [job] = list_lines(browser.response.text)
+    assert re.match(r"labels \d+:0 job \S*print_label .* labels waiting", job), job
+    assert "Waiting for labels 1 job" in browser.text
+    browser.follow("labels")
+    assert browser.path == "/queues/labels"
+
+
+def test_a_read_only_console_shows_the_dead_letter_and_offers_no_repair(valkey: Server) -> None:
+    with running_console(valkey.url, may_change=False) as site:
+        site.run(fill)
+        links = Page(site.get("/trace?value=7").text).links
+    assert links["Show the dead letter"] == "/dead-letters/payments.dlq/0/0"
+    assert not [text for text in links if text.endswith("…")]
+
+
+def test_a_user_gets_only_what_they_may_read_and_is_told_so(guarded: Site) -> None:
+    async def permit(connection: Connection) -> None:
+        await fill(connection)
+        await allow(connection, "orders", ResourceType.TOPIC, Operation.DESCRIBE)
+        await allow(connection, "payments", ResourceType.TOPIC, Operation.READ)
+        await allow(connection, "mails", ResourceType.GROUP, Operation.DESCRIBE)
+
+    guarded.run(permit)
+    wait_until(lambda: "mails waiting" in text_of(as_alice(guarded, "GET", "/trace?value=7&values=1")))
+    response = as_alice(guarded, "GET", "/trace?value=7&values=1")
+    assert "Not searched, because you lack the permission Read: orders" in text_of(response)
+    assert not re.search("placed|billing|shipping|carrier|dlq|call about", response.text)
+
+
+@pytest.mark.usefixtures("short_steps")
+def test_a_search_goes_on_without_scripts_and_a_shared_link_begins_again(site: Site) -> None:
+    site.run(fill_many_topics)
+    browser = TextBrowser(site, "/trace?value=7")
+    assert "4 messages so far Searched 4 of 14 messages in 14 topics" in browser.text
+    browser.follow("Search further")
+    assert len(list_lines(browser.response.text)) == 8
+    shared = site.get(browser.response.url.raw_path.decode())
+    assert len(list_lines(shared.text)) == 4
+    browser.follow("Search further")
+    browser.follow("Search further")
+    assert list_lines(browser.response.text) == [f"step-{number} 0:0 x" for number in range(TOPIC_COUNT)]
+    assert not re.search("Search further|so far", browser.text)
+
+
+@pytest.mark.usefixtures("short_steps")
+def test_a_browser_searches_on_by_itself_up_to_a_limit(site: Site, tab: Any) -> None:
+    site.run(fill_many_topics)
+    tab.set_viewport_size(PHONE)
+    tab.goto("/trace?value=7")
+    tab.locator("#next[hx-trigger=click]:not(.htmx-request)").wait_for()
+    tab.get_by_text("8 messages so far").wait_for()
+    tab.get_by_text("Search further").click()
+    tab.get_by_text("back to the oldest one").wait_for()
+    tab.locator(".timeline > li").nth(TOPIC_COUNT - 1).wait_for()
+    assert tab.locator(".timeline > li").count() == TOPIC_COUNT
+    assert tab.url == f"{site.url}/trace?value=7"
+    assert tab.evaluate(OUT_OF_SIGHT) == []
+
+
+@pytest.mark.usefixtures("short_steps")
+def test_a_cursor_that_fits_in_no_url_leads_to_the_command(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(trace, "URL_CHARS_MAX", 50)
+    site.run(fill_many_topics)
+    text = site.text("/trace?value=7")
+    assert "too many partitions to search further in a browser. Use redbroker trace" in text
+    assert "Search further" not in text
+
+
+def test_a_wrong_request_is_explained(site: Site) -> None:
+    assert "at most 1,000 characters" in site.text("/trace?value=" + "x" * 1_001, status=400)
+    response = site.get("/trace?value=7&cursor=x&steps=y", headers={"Sec-Fetch-Site": "same-origin"})
+    assert response.status_code == 400
+    assert "This cursor is damaged" in response.text
+
+
+def test_keys_groups_and_errors_stay_text(site: Site) -> None:
+    async def fail(connection: Connection) -> None:
+        for name in ("orders", "orders.dlq"):
+            await connection.engine.topics.create(name, 1)
+        headers = {GROUP: HOSTILE}
+        failure = build_failure(GROUP, HOSTILE, f"orders/0/0/{PLACED_MS}")
+        async with Producer(connection) as producer:
+            await producer.send("orders", HOSTILE.encode(), headers=headers, timestamp_ms=PLACED_MS)
+            await producer.send("orders.dlq", HOSTILE.encode(), headers=headers | failure)
+        await connection.engine.offsets.commit(GROUP, [Commit("orders", 0, 1)])
+
+    site.run(fail)
+    response = site.get(f"/trace?{urlencode({'value': HOSTILE})}")
+    assert "Failed in <script>" in text_of(response)
+    check_markup(response.text, "/trace")
+
+
+def test_the_search_field_finds_names_and_does_not_hide_a_key_that_is_part_of_one(site: Site) -> None:
+    site.run(fill)
+    site.run(lambda connection: connection.engine.topics.create("payments.shipping.retry-7", 1))
+    assert TextBrowser(site, "/find?q=7").path == "/trace"
+    assert TextBrowser(site, "/find?q=bill").path == "/group"
+    assert TextBrowser(site, "/find?name=dlq").path == "/topics/payments.dlq"
+    browser = TextBrowser(site, "/find?q=dlq")
+    assert "payments.dlq topic" in browser.text
+    browser.follow("Trace it as a key")
+    assert "Trace of dlq" in browser.text
+
+
+def test_a_message_leads_to_the_trace_of_its_key(site: Site) -> None:
+    site.run(fill)
+    assert "Trace this key" not in site.text("/topics/notes/messages/0/0")
+    browser = TextBrowser(site, "/topics/orders/messages/0/0")
+    browser.follow("Trace this key")
+    assert "Failed in shipping" in browser.text
+
+
+@pytest.mark.parametrize(
+    ("key", "traced_value"),
+    [
+        (DisplayedBytes(b"a&b c"), "a&b c"),
+        (DisplayedBytes(b'"A-7"'), "A-7"),
+        (DisplayedBytes(b'"a\\nb"'), '"a\\nb"'),
+        (DisplayedBytes(b'{"id":7}'), '{"id":7}'),
+        (DisplayedBytes(b"7", "Avro"), "7"),
+        (DisplayedBytes(b'{"id":7}', "Avro"), None),
+        (DisplayedBytes(b"\x00\xff"), None),
+        (DisplayedBytes(b"x" * 1_001), None),
+        (DisplayedBytes(None), None),
+    ],
+)
+def test_a_key_is_linked_only_as_a_string_that_finds_it(key: DisplayedBytes, traced_value: str | None) -> None:
+    parameters = parse_qs(urlsplit(build_key_trace_url(key)).query)
+    assert parameters.get("value", [None]) == [traced_value]
