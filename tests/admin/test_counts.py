@@ -53,7 +53,9 @@ def test_lists_count_records(storage: Server) -> None:
     assert row["records"] == LETTERS
     [row] = command("topic", "describe", "orders.dlq", "--format", "json").json["partitions"]
     assert (row["records"], row["end"]) == (LETTERS, 4 * LETTERS)
-    assert command("dlq", "list", "--format", "json").json == [{"topic": "orders.dlq", "waiting": LETTERS, "resent": 0, "dismissed": 0}]
+    assert command("dlq", "list", "--format", "json").json == [
+        {"topic": "orders.dlq", "waiting": LETTERS, "resent": 0, "dismissed": 0}
+    ]
     assert len(command("dlq", "list", "orders.dlq", "-n", "3", "--format", "json").json) == 3
     assert command("consume", "orders.dlq", "--offset", "-2").lines == ["v3", "v4"]
     copied = command("topic", "copy", "orders.dlq", "other", "--dry-run", "--format", "json").json

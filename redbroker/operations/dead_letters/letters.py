@@ -193,7 +193,7 @@ async def load_marks(cluster: Cluster, topic: Topic) -> list[Marks]:
     return [Marks(OffsetRanges(closed), OffsetRanges(dismissed)) for closed, dismissed in rows]
 
 
-async def load_resent_offsets(cluster: Cluster, topic: Topic) -> list[OffsetRanges]:
+async def load_closed_offsets(cluster: Cluster, topic: Topic) -> list[OffsetRanges]:
     """Return for each partition the offsets of the dead letters that were resent or dismissed."""
     formatted_ranges = await cluster.load_report(catalog.TOPIC_RESENT, topic.name)
     return [OffsetRanges(ranges) for ranges in formatted_ranges]

@@ -36,7 +36,7 @@ from redbroker.operations.dead_letters.letters import (
     DeadLetter,
     Span,
     generalize_cause,
-    load_resent_offsets,
+    load_closed_offsets,
     read_dead_letters,
     resolve_span,
 )
@@ -131,10 +131,10 @@ async def resend(
         sender.producer,
         cluster.caller.audit_block("resend dead letters", topic=topic.name) as audit_fields,
     ):
-        resent_offsets = await load_resent_offsets(cluster, topic)
+        closed_offsets = await load_closed_offsets(cluster, topic)
         starts, ends = span or await resolve_span(cluster, topic, selection.positions)
         outcome = ResendOutcome(missing=set(selection.positions), next_offsets=dict(starts))
-        run = _ResendRun(sender, selection, resent_offsets, outcome, advance=advance, refusal=refusal)
+        run = _ResendRun(sender, selection, closed_offsets, outcome, advance=advance, refusal=refusal)
         try:
             await run.send_span(starts, ends, seconds_max)
         except KafkaError as error:
@@ -159,7 +159,7 @@ class _ResendRun:
         self,
         sender: Sender,
         selection: Selection,
-        resent_offsets: list[OffsetRanges],
+        closed_offsets: list[OffsetRanges],
         outcome: ResendOutcome,
         *,
         advance: Callable[[int], Any],
@@ -167,7 +167,7 @@ class _ResendRun:
     ) -> None:
         self._sender = sender
         self._selection = selection
-        self._resent_offsets = resent_offsets
+        self._closed_offsets = closed_offsets
         self._outcome = outcome
         self._on_chunk_done = advance
         self._explain_refusal = refusal
@@ -185,7 +185,7 @@ class _ResendRun:
         """
         now_s = asyncio.get_running_loop().time
         await self._siblings.load(
-            self._sender.cluster, self._sender.topic, self._resent_offsets, included=self._selection.positions
+            self._sender.cluster, self._sender.topic, self._closed_offsets, included=self._selection.positions
         )
         if self._siblings.note:
             self._outcome.notes.add(self._siblings.note)
@@ -218,8 +218,8 @@ class _ResendRun:
         self._outcome.missing.discard(position)
         if position in self._merged_positions:
             return False
-        was_resent = dead_letter.record.offset in self._resent_offsets[dead_letter.partition]
-        if was_resent and not selection.again:
+        is_closed = dead_letter.record.offset in self._closed_offsets[dead_letter.partition]
+        if is_closed and not selection.again:
             if selection.positions:
                 self._outcome.skipped["sent before"] += 1
             return False
@@ -274,7 +274,7 @@ class _ResendRun:
                     self._outcome.notes.add(copy.route.note)
                 sent_positions += [(copy.dead_letter.partition, copy.dead_letter.record.offset), *copy.siblings]
         for partition, offset in sent_positions:
-            self._resent_offsets[partition].add(offset)
+            self._closed_offsets[partition].add(offset)
         for positions in split_into_chunks(sent_positions, MARKED_AT_ONCE):
             await self._sender.mark_resent(positions)
         for failure in failures:

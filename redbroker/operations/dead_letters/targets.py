@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.queues import list_queue_names
 from redbroker.jobs.records import list_priority_topics
-from redbroker.operations.dead_letters.letters import load_resent_offsets, read_dead_letters, resolve_span
+from redbroker.operations.dead_letters.letters import load_closed_offsets, read_dead_letters, resolve_span
 from redbroker.operations.dead_letters.reruns import Routes
 from redbroker.operations.dead_letters.resending import Selection, explain_no_route
 from redbroker.operations.dead_letters.siblings import Position, Siblings
@@ -43,16 +43,16 @@ class ResendPreview:
 
 async def preview_resend(cluster: Cluster, topic: Topic, selection: Selection) -> ResendPreview:
     """Read the selected dead letters of a topic, and return where they would be sent. This changes nothing."""
-    resent_offsets = await load_resent_offsets(cluster, topic)
+    closed_offsets = await load_closed_offsets(cluster, topic)
     siblings = Siblings(only_failed_group=selection.only_failed_group)
-    await siblings.load(cluster, topic, resent_offsets, included=selection.positions)
+    await siblings.load(cluster, topic, closed_offsets, included=selection.positions)
     routes = Routes(cluster)
     preview = ResendPreview()
     merged_positions: set[Position] = set()
     span = await resolve_span(cluster, topic, selection.positions)
     async for dead_letter in read_dead_letters(cluster, topic, span):
-        was_resent = dead_letter.record.offset in resent_offsets[dead_letter.partition]
-        is_selected = selection.includes(dead_letter) and (selection.again or not was_resent)
+        is_closed = dead_letter.record.offset in closed_offsets[dead_letter.partition]
+        is_selected = selection.includes(dead_letter) and (selection.again or not is_closed)
         if not is_selected or (dead_letter.partition, dead_letter.record.offset) in merged_positions:
             continue
         # A corrected value replaces the whole record, and not only the part that has failed.

@@ -13,7 +13,7 @@ import pytest
 from redbroker import BatchContext, Context, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
 from redbroker.engine.interface import require_redis
-from redbroker.operations.dead_letters.letters import DeadLetter, load_resent_offsets, read_dead_letters, resolve_span
+from redbroker.operations.dead_letters.letters import DeadLetter, load_closed_offsets, read_dead_letters, resolve_span
 from redbroker.operations.dead_letters.reruns import plan_rerun, rerun
 from redbroker.operations.dead_letters.resending import Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
@@ -117,7 +117,7 @@ def build_app(url: str, model: Model, calls: Counter[Call]) -> RedBroker:
 
 async def read_open(cluster: OverRedis, dlq: str) -> list[DeadLetter]:
     topic = cluster.get_topics()[dlq]
-    closed = await load_resent_offsets(cluster, topic)
+    closed = await load_closed_offsets(cluster, topic)
     span = await resolve_span(cluster, topic, positions=())
     dead_letters = [dead_letter async for dead_letter in read_dead_letters(cluster, topic, span)]
     return [each for each in dead_letters if each.record.offset not in closed[each.partition]]
