@@ -28,12 +28,13 @@ from tests.system.permissions.grants import (
     on_topics,
     withhold,
 )
+from tests.system.permissions.renaming import list_renaming_actions
 from tests.system.permissions.requests import CALLS, list_requests
 from tests.system.permissions.scene import SECRET, Scene, build_scene
 from tests.system.permissions.sdk import list_sdk_actions
 from tests.system.permissions.stage import open_stage
 
-ACTIONS = [*list_sdk_actions(), *list_requests(), *list_commands(), *list_console_actions()]
+ACTIONS = [*list_sdk_actions(), *list_requests(), *list_commands(), *list_console_actions(), *list_renaming_actions()]
 DELETIONS = [action for action in ACTIONS if action.name.startswith("queue delete")]
 """They need the most permissions, one for each of their steps."""
 OTHER_ACTIONS = [(action,) for action in ACTIONS if action not in DELETIONS]
@@ -63,7 +64,7 @@ def find_faults(scene: Scene, action: Action, grants: Grants, acls: list[AclBind
     for change, effect in effects.items():
         if not any(way <= grants for way in effect.ways):
             faults.append(f"{effect.meaning}, which needs one of {[sorted(way) for way in effect.ways]}: {change}")
-        elif get_queue(effect.owner) != action.queue:
+        elif get_queue(effect.owner) not in (action.queue, *action.other_owners):
             faults.append(f"{effect.meaning} outside of its queue: {change}")
         elif action.is_whole and not outcome.has_succeeded:
             faults.append(f"fails, but {effect.meaning}: {change}")

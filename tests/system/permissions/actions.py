@@ -27,6 +27,8 @@ class Action(NamedTuple):
     is_whole  if it fails, it must have changed nothing. An app starts in steps, and each dead letter is
               resent on its own
     changes   True: if it succeeds, it must have changed something. False: it only looks. None: either is right
+
+    `other_owners` are the topics and groups besides those of the queue that it may change.
     """
 
     name: str
@@ -35,6 +37,7 @@ class Action(NamedTuple):
     perform: Callable[[Stage], Outcome]
     is_whole: bool = True
     changes: bool | None = True
+    other_owners: tuple[str, ...] = ()
 
 
 def get_topics(queue: str) -> tuple[str, ...]:

@@ -80,6 +80,12 @@ def _classify_in_group(change: Change, group: str, part: str, before: Contents) 
     if part == "limits":
         deleting = [on_group("delete", group)] if change.new is None else []
         return Effect("uses the limits of a queue", group, [to_work(group), *deleting])
+    if part == "offsets":
+        topic = change.entry.rpartition(":")[0]
+        ways = [on_group("read", group) | on_topics("read", topic)]
+        if change.new is None:
+            ways += [on_group("delete", group), on_topics("delete", topic)]
+        return Effect("changes a committed offset", group, ways)
     if not re.fullmatch(r"state|head|sessions|beats|activity_\w+", part):
         return None
     ways = [on_group("read", group)]

@@ -6,12 +6,16 @@ from collections.abc import Iterable
 from random import Random
 from typing import NamedTuple
 
+from redbroker.base.retry_topics import choose_retry_topic
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 
 PRINCIPAL = "User:carol"
 GROUPS = ("a.jobs", "a.new", "a.orders", "b.jobs")
 """`a.new` does not exist, and `a.orders` is only a topic."""
 TOPICS = tuple(group + suffix for group in GROUPS for suffix in ("", ".high", ".low", ".dlq"))
+OLD_RETRIES = choose_retry_topic("a.orders", "a.mailer", attempt=1)
+NEW_RETRIES = choose_retry_topic("a.orders", "a.new", attempt=1)
+"""The retry topics of the consumer group `a.mailer`, before and after it is renamed."""
 TOPIC_OPERATIONS = ("describe", "read", "write", "create", "delete", "alter", "describe_configs", "alter_configs")
 GROUP_OPERATIONS = ("describe", "read", "delete", "describe_configs", "alter_configs")
 INCLUDED = dict.fromkeys(("read", "write", "delete", "alter"), "describe") | {"alter_configs": "describe_configs"}
@@ -42,8 +46,8 @@ def on_group(operations: str, name: str) -> Grants:
     return frozenset(Grant(operation, "group", name) for operation in operations.split())
 
 
-EVERYTHING = on_topics(" ".join(TOPIC_OPERATIONS), *TOPICS).union(
-    *(on_group(" ".join(GROUP_OPERATIONS), name) for name in GROUPS)
+EVERYTHING = on_topics(" ".join(TOPIC_OPERATIONS), *TOPICS, OLD_RETRIES, NEW_RETRIES).union(
+    *(on_group(" ".join(GROUP_OPERATIONS), name) for name in (*GROUPS, "a.mailer"))
 )
 
 

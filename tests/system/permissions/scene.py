@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from redbroker import Producer, RedBroker, Retry
+from redbroker import Connection, Producer, RedBroker, Retry
 from redbroker.engine import Engine
+from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.interface import require_redis
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.jobs.redis_store import RedisStore
 from tests.support.virtual_redis import VirtualRedis
 from tests.support.waiting import until
+from tests.system.permissions.grants import OLD_RETRIES
 
 QUEUES = {"a.jobs": ("a.jobs", "a.jobs.high", "a.jobs.low"), "b.jobs": ("b.jobs",)}
 """The topics of each queue."""
@@ -39,6 +41,7 @@ async def build_scene(redis: VirtualRedis) -> Scene:
         await _finish_jobs(redis, name, ids)
         await _send_jobs(redis, name, ids)
     await _produce_records(redis)
+    await _leave_retry(redis)
     await asyncio.sleep(60)
     dumps = {}
     for key in redis.command("KEYS", "*"):
@@ -110,3 +113,10 @@ async def _produce_records(redis: VirtualRedis) -> None:
         for _ in range(3):
             await producer.send("a.orders", f"{SECRET}a.orders ".encode())
         await producer.send("b.jobs.dlq", b"stray", headers=headers)
+
+
+async def _leave_retry(redis: VirtualRedis) -> None:
+    """Let the consumer group `a.mailer` have read a record of the ordinary topic, which waits for its retry."""
+    async with Connection(redis.url, num_partitions=1) as connection, Producer(connection) as producer:
+        await producer.send(OLD_RETRIES, f"{SECRET}{OLD_RETRIES} ".encode())
+        await connection.engine.offsets.commit("a.mailer", [Commit("a.orders", 0, 1)])
