@@ -59,6 +59,18 @@ class Terminals:
             assert done.returncode == 0, done.stdout + done.stderr
             assert not [each for each in printed if each not in done.stdout], done.stdout
 
+    def repeat(self) -> None:
+        """Run the next command, which changes nothing, until it prints what the page shows."""
+        line, *printed = self.left.pop(0)
+
+        def prints_all() -> bool:
+            done = subprocess.run(line.split(), cwd=self.folder, env=self.environment, capture_output=True, text=True)
+            assert done.returncode == 0, done.stdout + done.stderr
+            print(done.stdout)
+            return all(expected in done.stdout for expected in printed)
+
+        wait_until(prints_all, what=line)
+
     @contextmanager
     def running(self, line: str, *more: str) -> Iterator[Path]:
         """Run a command until the block ends with Ctrl-C. The file has its output."""
@@ -92,20 +104,25 @@ def test_all_steps_after_the_installation(shop: Path) -> None:
         prints(stack.enter_context(terminals.running("redbroker dev --data-dir ./data", *ports)), "ready")
         with terminals.running("python billing.py") as billing:
             terminals.run(2)
-            line, first_mail = terminals.left.pop(0)
+            line, *first_mails = terminals.left.pop(0)
             mailer = stack.enter_context(terminals.running(line))
-            prints(mailer, first_mail)
+            for mail in first_mails:
+                prints(mailer, mail)
             terminals.run(3)
             prints(mailer, "to cid: please pay 2400 cents for order 3")
             prints(billing, "KeyError: 'IT'")
-            letters = f"http://127.0.0.1:{port}/dead-letters/orders.dlq"
-            wait_until(lambda: "KeyError" in httpx.get(letters, timeout=30).text, what="the letter in the console")
+            terminals.repeat()
             terminals.run(1)
+            trace = httpx.get(f"http://127.0.0.1:{port}/find?q=bob", follow_redirects=True, timeout=30).text
+            assert "KeyError" in trace
+            assert "Repair…" in trace
 
         wrong, right = re.findall(r"^TAX_PERCENT = .*", PAGE, re.M)
         (shop / "billing.py").write_text(FILES["billing.py"].replace(wrong, right))
         with terminals.running("python billing.py"):
             terminals.run(1)
             prints(mailer, "to bob: please pay 6100 cents for order 2")
+            terminals.repeat()
     assert not terminals.left
-    assert len(re.findall(r"^to ", mailer.read_text(), re.M)) == 3
+    mails = re.findall(r"^to (\w+): (thank|please)", mailer.read_text(), re.M)
+    assert sorted(mails) == [(customer, mail) for customer in ("ann", "bob", "cid") for mail in ("please", "thank")]
