@@ -191,8 +191,8 @@ class Search:
                 self._partitions += partitions
         with_found = [partition for partition in self._partitions if partition.cursor.found_offsets]
         self._found_count = sum(len(partition.cursor.found_offsets) for partition in with_found)
-        for partitions in split_into_chunks(with_found, WINDOWS_AT_ONCE):
-            await asyncio.gather(*map(self._restore_found, partitions))
+        for some_partitions in split_into_chunks(with_found, WINDOWS_AT_ONCE):
+            await asyncio.gather(*map(self._restore_found, some_partitions))
 
     async def _open_topic(
         self, topic: Topic, cursors: Mapping[tuple[str, str, int], PartitionCursor]

@@ -209,7 +209,7 @@ async def test_all_steps_together_find_each_match_once(
     assert search.progress.faults == ()
 
 
-async def test_the_newest_records_are_found_first_and_progress_says_how_far(engine: Engine) -> None:
+async def test_progress_says_back_to_which_time_all_is_found(engine: Engine) -> None:
     hours = range(1, 21)
     for number in range(6):  # each topic ends at another time
         topic = await engine.topics.create(f"topic-{number}", 1, {"retention.ms": "-1"})
@@ -229,6 +229,16 @@ async def test_the_newest_records_are_found_first_and_progress_says_how_far(engi
             assert newer_ms == [time_ms for time_ms in all_times_ms if time_ms > since_ms]
     assert len(set(reached)) >= 3
     assert reached == sorted(reached, reverse=True)
+
+
+async def test_the_topic_with_the_newest_records_is_finished_first(engine: Engine) -> None:
+    for day in range(10):
+        topic = await engine.topics.create(f"day-{day}", 1, {"retention.ms": "-1"})
+        await append(engine, topic, 0, *[build_keyed(KEY, at_ms=day, size=60_000)] * 12)
+    search = await begin(OverRedis(engine))
+    while "day-9" not in search.progress.complete_topics:
+        await search.step(ONE_ROUND)
+    assert sum(found.topic == "day-0" for found in search.found) == 1  # only to learn its time
 
 
 async def test_a_step_ends_with_its_time_and_with_the_quota_of_a_page(engine: Engine) -> None:
