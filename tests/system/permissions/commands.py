@@ -48,6 +48,7 @@ def list_commands() -> list[Action]:
         look("queue list --format json", frozenset()),
         look("queue describe a.jobs --format json", frozenset()),
         look("queue jobs a.jobs --format json", to_read(name)),
+        look("trace secret-of-a --values --format json", to_read(name)),
         look("queue delete a.jobs --dry-run", to_delete),
         *(run_command(f"queue cancel a.jobs {job} --yes", to_cancel(name)) for job in jobs),
         run_command("queue cancel a.jobs a.jobs.high:0:0 --yes", to_cancel(name)),
