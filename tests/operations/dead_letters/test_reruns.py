@@ -117,6 +117,9 @@ def test_a_service_on_the_topic_of_another_team_gets_a_topic_that_it_may_read(te
         output = succeed(teams.redis, f"group rerun {group} {topic} 0:0 --yes")
         assert format_group_retry_topic(topic, group, attempt=0) in output
         shop.wait_for_calls(2)
+        bury(teams, f"{group}.dlq", topic, group)
+        succeed(teams.user("alice"), f"dlq resend {group}.dlq --all --only-failed-group --yes")
+        shop.wait_for_calls(3)
 
 
 def test_a_service_that_may_read_no_retry_topic_is_refused(teams: Teams) -> None:
