@@ -181,7 +181,7 @@ def test_a_login_appends_a_record_once_for_the_dead_letter_that_it_names_and_for
     assert alice.json("dlq resend a.carts.dlq 0:0 0:2 --yes")["sent"] == {"a.carts": 1}
 
 
-def test_the_user_is_told_if_not_all_dead_letters_are_compared(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_command_warns_if_not_all_dead_letters_are_compared(teams: Teams, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(siblings, "COMPARED_MAX", 2)
     teams.redis.out("topic create many")
     bury(teams, "many.dlq", "many", "billing", "mailer", "stock")
