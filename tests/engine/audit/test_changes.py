@@ -41,6 +41,7 @@ CHANGE_NOTHING = {
 IN_OTHER_TESTS = {
     "run",  # test_apps_leave_notes_too
     "acl add", "acl remove", "quota remove", "quota set", "user create", "user delete",  # tests/broker/test_audit.py
+    "group rerun",  # tests/operations/dead_letters/test_reruns.py
     "queue delete", "queue empty",  # tests/admin/test_effects.py
     "queue pause", "queue resume", "queue run",  # tests/admin/test_queues.py
     "cluster add-copy", "cluster add-voter", "cluster adopt", "cluster copies-min", "cluster elect", "cluster init",

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from redbroker.base.retry_topics import format_group_retry_topic
 from redbroker.engine.interface import require_redis
 from redbroker.operations.dead_letters import siblings
 from redbroker.operations.dead_letters.reruns import plan_rerun, rerun
+from tests.support.notes import noted
 from tests.support.servers import Server
 from tests.support.teams import Commands, Teams, running_teams
 from tests.support.waiting import until
@@ -160,6 +162,17 @@ def test_dead_letters_stay_open_if_their_group_would_not_read_them(teams: Teams)
         assert reason in error
     assert "resend 1 record " in succeed(teams.redis, "dlq resend clicks.dlq --all --dry-run")
     assert succeed(teams.redis, "consume clicks") == "tea\n"
+
+
+def test_a_rerun_is_audited(valkey: Server, tmp_path: Path) -> None:
+    cluster = Teams(tmp_path, valkey, servers=None)
+    create_with_record(cluster, "orders")
+    billing = Service(cluster, "orders", "billing")
+    with running(billing.app):
+        billing.wait_for_calls(1)
+    noted(valkey)  # removes the lines so far
+    cluster.redis.out("group rerun billing orders 0:0 --yes")
+    assert noted(valkey) == ["create topic orders.billing.retry-0 1", "rerun record billing orders 0 0"]
 
 
 def test_a_job_returns_to_its_queue(teams: Teams) -> None:
