@@ -70,7 +70,7 @@ def picture_of_a_trace(browser: Any) -> None:
         try:
             assert services.stdout is not None
             url = next(line.split()[1] for line in services.stdout if line.startswith("console"))
-            tab = browser.new_page(viewport={"width": 1180, "height": 680}, device_scale_factor=1.25)
+            tab = browser.new_page(viewport={"width": 1180, "height": 590}, device_scale_factor=1.25)
             for _ in range(TRACE_S_MAX):
                 tab.goto(f"{url}trace?value=2")
                 if tab.locator(".verdict .badge").all_inner_texts() == ["3 done", "1 dead"]:

@@ -80,6 +80,8 @@ async def _search(request: Request, query: Query) -> dict[str, Any]:
     await search.step(STEP_BUDGET)
     progress = search.progress
     timeline = await build_timeline(cluster, search, may_read=may_read)
+    has_gaps = len(progress.complete_topics) < progress.topic_count
+    is_complete = not (has_gaps or progress.faults or progress.unreadable_topics or timeline.notes)
     step_count = _parse_step_count(resumption.get("steps", "")) + 1
     next_url = _build_next_url(query, search.cursor, step_count % STEPS_MAX)
     registry_problem = await console.load_schemas(line.record for line in timeline.lines)
@@ -92,7 +94,8 @@ async def _search(request: Request, query: Query) -> dict[str, Any]:
     return {
         "timeline": timeline,
         "progress": progress,
-        "verdict": find_verdict(timeline.lines),
+        "verdict": find_verdict(timeline.lines, is_complete=is_complete),
+        "has_gaps": has_gaps,
         "state_counts": count_states(timeline.lines),
         "matched_in": {(found.topic, found.partition, found.record.offset): found.matched_in for found in search.found},
         "next_url": next_url,
@@ -123,13 +126,18 @@ def count_states(lines: Sequence[Line]) -> dict[State, int]:
     return {state: counts[state] for state in get_args(State) if counts[state]}
 
 
-def find_verdict(lines: Sequence[Line]) -> Verdict | None:
-    """Return the groups that have failed, or else those that retry, or else those that wait. Otherwise None."""
+def find_verdict(lines: Sequence[Line], *, is_complete: bool) -> Verdict | None:
+    """Return the groups that have failed, or else those that retry, or else those that wait.
+
+    Without any, return "done" if no line is missing and all groups are done. Otherwise, return None.
+    """
     urgent_states: tuple[State, ...] = ("dead", "retrying", "waiting")
     for state in urgent_states:
         groups = {outcome.group for line in lines for outcome in line.outcomes if outcome.state == state}
         if groups:
             return Verdict(state, sorted(groups))
+    if is_complete and list(count_states(lines)) == ["done"]:
+        return Verdict("done", groups=[])
     return None
 
 

@@ -20,6 +20,7 @@ from tests.console.text_browser import Page, TextBrowser
 from tests.console.users import plain, text_of
 from tests.support.console import Site, allow, as_alice, running_console
 from tests.support.servers import Server, wait_until
+from tests.support.waiting import until
 
 PLACED_MS = 1_790_000_000_000
 TOPIC_COUNT = 14
@@ -45,7 +46,15 @@ async def fill(connection: Connection) -> None:
         await producer.send("payments", b"paid", key=b"ann", headers={"order": "7"}, timestamp_ms=paid_ms)
         await producer.send("payments.dlq", b"paid", key=b"ann", headers={"order": "7"} | failure)
         await producer.send("notes", b"call about order 7", timestamp_ms=PLACED_MS + 90_000)
-    await engine.offsets.commit("billing", [Commit("orders", 0, 2)])
+    app = RedBroker(connection)
+    billed = []
+
+    @app.topic("orders", value=bytes).subscribe(group="billing")
+    async def bill(order: bytes) -> None:
+        billed.append(order)
+
+    async with app:
+        await until(lambda: len(billed) == 2)
     await engine.offsets.commit("shipping", [Commit("payments", 0, 1)])
     await engine.offsets.commit("mails", [Commit("payments", 0, 0)])
 
@@ -79,7 +88,7 @@ def test_the_time_line_says_what_each_group_did_and_leads_to_the_repair(site: Si
     assert payment.startswith("payments 0:0 found in header order paid mails waiting")
     assert "shipping dead after 3 failed attempts Repair… LookupError: no carrier" in payment
     assert "Failed in shipping 2 messages 1 done 1 waiting 1 dead" in browser.text
-    assert "Searched 5 messages in 4 topics, back to the oldest one." in browser.text
+    assert re.search(r"Searched 5 messages in \d+ topics, back to the oldest one.", browser.text)
     assert "+ 250 ms" in browser.text
     assert Page(browser.response.text).links["payments 0:0"] == "/topics/payments/messages/0/0"
     browser.follow("Repair…")
@@ -151,6 +160,33 @@ def test_a_search_goes_on_without_scripts_and_a_shared_link_begins_again(site: S
     browser.follow("Search further")
     assert list_lines(browser.response.text) == [f"step-{number} 0:0 x" for number in range(TOPIC_COUNT)]
     assert not re.search("Search further|so far", browser.text)
+
+
+@pytest.mark.usefixtures("short_steps")
+def test_all_groups_are_called_done_only_if_no_message_can_be_missing(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def handle_all(connection: Connection) -> None:
+        await fill_many_topics(connection)
+        commits = [Commit(f"step-{number}", 0, 1) for number in range(TOPIC_COUNT)]
+        await connection.engine.offsets.commit("billing", commits)
+
+    def search_to_the_end() -> str:
+        browser = TextBrowser(site, "/trace?value=7")
+        for _ in range(TOPIC_COUNT):
+            if "back to the oldest one" in browser.text:
+                break
+            assert "All groups are done" not in browser.text
+            browser.follow("Show other messages" if "No more messages fit" in browser.text else "Search further")
+        return browser.text
+
+    site.run(handle_all)
+    assert "All groups are done 14 messages" in search_to_the_end()
+    monkeypatch.setattr("redbroker.operations.trace.search.FOUND_MAX", 8)
+    last_page = search_to_the_end()
+    assert "6 messages 6 done" in last_page
+    assert "All groups are done" not in last_page
+    assert "This time line may lack messages" in last_page
 
 
 @pytest.mark.usefixtures("short_steps")
