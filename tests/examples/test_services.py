@@ -46,7 +46,7 @@ def trace_order(order: int) -> list[tuple[str, str]]:
 
 
 def find_and_repair_order_2(read_log: Callable[[], str]) -> None:
-    """Do only what the trace tells a user to do, and check that each effect has happened once."""
+    """Do only what the output of the trace suggests, and check that each effect has happened once."""
     wait_until(lambda: all(effect in read_log() for effect in EFFECTS), 90)
     wait_until(lambda: trace_order(2) == list(BEFORE_REPAIR.items()), 90)
     assert "Order 2 is shipped" not in read_log()
