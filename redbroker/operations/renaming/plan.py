@@ -52,12 +52,13 @@ async def plan_rename(cluster: Cluster, old: str, new: str, *, retries_only: boo
     Raises `KafkaError` if a permission is missing or a group has members, and `UsageError` if the new group would lose
     or repeat records.
     """
+    await cluster.require_permission(Permission.READ_GROUP, old)
     check_group_id(new)
     check_unquoted(new, "group rename")
     if old == new:
         raise UsageError("the new name is the same as the old one")
+    await cluster.require_permission(Permission.READ_GROUP, new)
     for name in (old, new):
-        await cluster.require_permission(Permission.READ_GROUP, name)
         await _require_consumer_group(cluster, name)
     await cluster.reload_topics()
     old_offsets = await load_offsets(cluster, old)

@@ -58,6 +58,7 @@ CHANGES = {
     "config --set log.retention.ms=2d": ["change configs log.retention.ms=172800000 "],
     "cluster config --set num_partitions=3": ["change configs num.partitions=3 "],
     "group seek billing --topic orders --to start --yes": ["move offsets billing 2 orders:0=0 orders:1=0"],
+    "group rename billing bills --yes": ["move offsets bills 2 orders:0=0 orders:1=0", "rename group billing bills"],
     "group delete billing --yes": ["delete group billing"],
     "transaction abort shop --yes": ["abort transaction shop"],
     "topic delete orders --yes": ["delete topic orders"],
