@@ -63,6 +63,7 @@ def nothing_frozen() -> Iterator[None]:
     """Commands and apps exclude all objects from garbage collection. Here, these would include the clients of tests."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(gc, "freeze", lambda: None)
+        patch.setattr("redbroker.cli.trace.tune", lambda: None)  # it would also make later collections rarer
         yield
 
 

@@ -1,4 +1,4 @@
-"""Settings of the Python interpreter and of the C library for a worker. Each one was measured.
+"""Settings of the Python interpreter and of the C library for a worker and a trace. Each one was measured.
 
 * Garbage collection runs less often. Reference counting frees a worker's objects, and imported ones live until the end.
   Collections took about 5 % of a worker's time with produce requests of one record.
@@ -21,7 +21,7 @@ OLD_COLLECTIONS = 50
 
 
 def tune() -> None:
-    """Make garbage collection rarer, and let glibc keep freed memory. Call this once, when the worker is ready."""
+    """Make garbage collection rarer, and let glibc keep freed memory. Call this once, when the process is ready."""
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS, MIDDLE_COLLECTIONS, OLD_COLLECTIONS)
     mallopt = getattr(ctypes.CDLL(None), "mallopt", None)  # glibc only
