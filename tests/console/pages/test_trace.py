@@ -133,7 +133,7 @@ def test_a_read_only_console_shows_the_dead_letter_and_offers_no_repair(valkey: 
     assert not [text for text in links if text.endswith("…")]
 
 
-def test_a_user_gets_only_what_they_may_read_and_is_told_so(guarded: Site) -> None:
+def test_a_user_gets_only_what_they_may_read_and_the_page_says_so(guarded: Site) -> None:
     async def permit(connection: Connection) -> None:
         await fill(connection)
         await allow(connection, "orders", ResourceType.TOPIC, Operation.DESCRIBE)
