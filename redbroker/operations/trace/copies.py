@@ -21,7 +21,7 @@ ORIGINAL = re.compile(rb"([^/]+)/(\d{1,9})/(\d{1,19})/(\d{1,19})")
 
 
 class Original(NamedTuple):
-    """Identifies a record. The timestamp tells it from one with the same position in a topic that was deleted."""
+    """Identifies a record. One with the same position in a topic that was deleted has another timestamp."""
 
     timestamp_ms: int
     position: RecordPosition

@@ -81,7 +81,7 @@ class CopyReader:
 
     async def read_topics(self, topics: Sequence[Topic]) -> dict[str, str]:
         """Add the copies in these topics to `copies`. Return, by name, why topics were not read to their ends."""
-        problems = {}
+        problems: dict[str, str] = {}
         for chunk in split_into_chunks(topics, TOPICS_AT_ONCE // 5):  # each read holds a megabyte
             results = await asyncio.gather(*(self.read_topic(topic) for topic in chunk))
             problems |= {topic.name: problem for topic, problem in zip(chunk, results, strict=True) if problem}

@@ -89,7 +89,7 @@ async def _read_appended(
         first_offsets[partition] = max(log.log_start_offset, starts.get(TopicPartition(topic.name, partition), 0))
         end_offsets[partition] = log.last_stable_offset
     reader = Reader(cluster, topic, first_offsets, end_offsets)
-    copies = []
+    copies: list[Copy] = []
     for _ in range(READS_MAX):
         if reader.is_done:
             break

@@ -70,7 +70,7 @@ def draw_services(draw: random.Random) -> list[Service]:
         draw_service("billing", "orders", forwards=True),
         *(draw_service(group, "orders") for group in others),
         draw_service("archive", "invoices"),
-        Service(QUEUE, QUEUE, draw.randint(1, 3), draw.choice([f"{QUEUE}.dlq", f"{QUEUE}.dlq", "lost-mails", None])),
+        Service(QUEUE, QUEUE, draw.randint(1, 2), draw.choice([f"{QUEUE}.dlq", f"{QUEUE}.dlq", "lost-mails", None])),
     ]
 
 
@@ -191,9 +191,9 @@ class Shop:
     async def send_job(self) -> None:
         key = self.draw.choice(KEYS)
         has_result = self.draw.random() < 0.5
-        delay = self.draw.choice([None, None, "1h"])
+        delay = self.draw.choice([None, None, "300ms", "1h"])
         leaves_trace = has_result or self.services[QUEUE].dlq is not None
-        value = self._add_record(QUEUE, key, is_delayed=delay is not None, leaves_trace=leaves_trace)
+        value = self._add_record(QUEUE, key, is_delayed=delay == "1h", leaves_trace=leaves_trace)
         unique = self.draw.choice([None, None, value])
         await self.mails.send(value, headers={"order": key}, delay=delay, unique=unique, result=has_result)
         self.changed_keys.put_nowait(key)
@@ -202,6 +202,8 @@ class Shop:
         group = self.draw.choice(list(self.services))
         self.changed_keys.put_nowait(self.draw.choice(KEYS))
         if group in self.running:
+            await self.draw.choice([self.send_order, self.send_job])()
+            await asyncio.sleep(self.draw.choice([0, 0.08]))  # so that it often stops between two attempts
             await self.running.pop(group).aclose()
         else:
             await self.start(group)
@@ -210,7 +212,10 @@ class Shop:
         """Check the traces at rest, and make some of the repairs that they lead to."""
         await asyncio.sleep(REST_S)
         lines = await self.check_at_rest()
-        for line in self.draw.sample(lines, min(3, len(lines))):
+        self.draw.shuffle(lines)
+        jobs = [line for line in lines if line.queue and line.outcomes[0].state == "dead"]
+        records = [line for line in lines if not line.queue]
+        for line in jobs[:1] + records[:3]:
             self.changed_keys.put_nowait(self.ledger.keys[read_value(line)])
             await asyncio.sleep(self.draw.choice([0, 0.1]))
             dead = [outcome for outcome in line.outcomes if outcome.state == "dead" and outcome.dead_letter]
