@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.machines.reconciliation import Member
+from redbroker.machines.reconciliation import Member, get_label
 
 if TYPE_CHECKING:
     from redbroker.admin.reports.groups import MemberRow
@@ -28,11 +28,6 @@ class Service(NamedTuple):
     name: str
     processes: list[str]
     groups: list[str]
-
-
-def get_label(member: object) -> MemberLabel | None:
-    """Return the label of a member of any type of group, or None if it has none."""
-    return member.label if isinstance(member, Member) else None
 
 
 def list_running_labels(group: Group) -> list[MemberLabel | None]:

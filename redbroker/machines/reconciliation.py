@@ -340,3 +340,8 @@ def member_from_json(member_id: str, value: dict[str, Any]) -> Member:
 STATES = (STABLE, UNREVOKED, UNRELEASED)
 DEFAULTS: dict[str, Any] = {name: getattr(Member(""), name) for name in Member.__slots__ if name not in ("id", "extra")}
 CLASSIC_FIELDS = frozenset(ClassicClient.__slots__) - {"extra"}
+
+
+def get_label(member: object) -> MemberLabel | None:
+    """Return the label of a member of any type of group, or None if it has none."""
+    return member.label if isinstance(member, Member) else None

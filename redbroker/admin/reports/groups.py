@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict, TypeGuard
 
 from redbroker.admin.reports.applications import get_application_store
 from redbroker.admin.reports.lag import drop_hidden_topics
-from redbroker.admin.services import get_label
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.engine.groups.group_types import find_partition_owners
 from redbroker.engine.groups.maintenance import require_empty
 from redbroker.machines.later_group import LaterGroup
+from redbroker.machines.reconciliation import get_label
 from redbroker.machines.share_group import ShareGroup
 from redbroker.machines.subscriptions import resolve_subscriptions
 

@@ -74,5 +74,5 @@ async def mark_with_lease(
     if request.letters and not wait_ms:
         positions = [(dead_letter.partition, dead_letter.offset) for dead_letter in request.letters]
         async with ctx.audit_block(change, topic=topic.name, letters=str(len(positions))):
-            await store_marks(ctx.engine, topic, positions, state)
+            await store_marks(ctx.engine.storage, ctx.engine.log, topic, positions, state)
     return wait_ms

@@ -14,7 +14,7 @@ from redbroker.base.errors import value_or_raise
 from redbroker.engine.log.offset_ranges import OffsetRanges
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
+    from redbroker.engine.log.log import Log
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Storage
@@ -55,7 +55,11 @@ async def load_partition_marks(storage: Storage, partition: Partition) -> Marks:
 
 
 async def store_marks(
-    engine: Engine, topic: Topic, positions: Iterable[tuple[int, int]], state: Literal["resent", "dismissed"]
+    storage: Storage,
+    log: Log,
+    topic: Topic,
+    positions: Iterable[tuple[int, int]],
+    state: Literal["resent", "dismissed"],
 ) -> None:
     """Mark the dead letters at these (partition, offset). The caller must hold the lease of `take_resend_lease`.
 
@@ -64,11 +68,11 @@ async def store_marks(
     offsets_by_partition = defaultdict[int, list[int]](list)
     for index, offset in positions:
         offsets_by_partition[index].append(offset)
-    all_bounds = await engine.log.bounds([(topic, index) for index in offsets_by_partition])
+    all_bounds = await log.bounds([(topic, index) for index in offsets_by_partition])
     for index, bounds_or_error in zip(offsets_by_partition, all_bounds, strict=True):
         bounds = value_or_raise(bounds_or_error)
-        partition = engine.log.partitions.get(topic, index)
-        marks = await load_partition_marks(engine.storage, partition)
+        partition = log.partitions.get(topic, index)
+        marks = await load_partition_marks(storage, partition)
         had_dismissed = bool(marks.dismissed)
         marks.closed.drop_before(bounds.log_start_offset)
         marks.dismissed.drop_before(bounds.log_start_offset)
@@ -79,4 +83,4 @@ async def store_marks(
         if had_dismissed or marks.dismissed:
             fields += [DISMISSED, str(marks.dismissed)]
         key = partition.keys.state
-        await engine.storage.call(key, "HSET", key, *fields)
+        await storage.call(key, "HSET", key, *fields)

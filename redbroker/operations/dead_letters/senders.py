@@ -93,10 +93,10 @@ class RedisSender:
         return await take_resend_lease(self._engine.storage, first_partition, self._lease_id, duration_ms)
 
     async def mark_resent(self, positions: Sequence[tuple[int, int]]) -> None:
-        await store_marks(self._engine, self.topic, positions, "resent")
+        await store_marks(self._engine.storage, self._engine.log, self.topic, positions, "resent")
 
     async def mark_dismissed(self, positions: Sequence[tuple[int, int]]) -> None:
-        await store_marks(self._engine, self.topic, positions, "dismissed")
+        await store_marks(self._engine.storage, self._engine.log, self.topic, positions, "dismissed")
 
     async def send(self, dead_letter: DeadLetter) -> str:
         """Send a dead letter to its original topic. Return why it was not sent, or an empty string.

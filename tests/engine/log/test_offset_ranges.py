@@ -43,8 +43,8 @@ async def test_marks_are_forgotten_when_the_topic_is_deleted(engine: Engine) -> 
     topic = await engine.topics.create("dead", 2)
     batch = build_batch([Record(offset, 1_000, None, b"v") for offset in range(2)])
     await engine.log.append([Append.of(topic, 1, batch)], acks=1, timeout_ms=5_000)
-    await store_marks(engine, topic, [(1, 0)], "resent")
-    await store_marks(engine, topic, [(1, 0), (1, 1)], "dismissed")
+    await store_marks(engine.storage, engine.log, topic, [(1, 0)], "resent")
+    await store_marks(engine.storage, engine.log, topic, [(1, 0), (1, 1)], "dismissed")
     assert await load_states(topic) == [["open", "open"], ["resent", "dismissed"]]
     await engine.topics.delete("dead")
     assert await load_states(await engine.topics.create("dead", 2)) == [["open", "open"]] * 2
