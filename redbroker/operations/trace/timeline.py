@@ -49,10 +49,7 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
             raise
         lines = [Line(copy.position, copy.record, copy.position, copy.record.timestamp) for copy in copies]
         return Timeline(sorted(lines, key=_rank_by_time), [OLD_WORKER_NOTE])
-    copies_by_original: defaultdict[Original, list[Copy]] = defaultdict(list)
-    for copy in evidence.copies:
-        copies_by_original[copy.original].append(copy)
-    lines = [_build_line(related, evidence, cluster.caller.sees_group) for related in copies_by_original.values()]
+    lines = build_lines(evidence, cluster.caller.sees_group)
     notes = [f"Not all delayed jobs of {name} were searched." for name in delayed.unfinished_topics]
     if evidence.trimmed_topics and any(outcome.state == "done" for line in lines for outcome in line.outcomes):
         names = ", ".join(evidence.trimmed_topics)
@@ -60,6 +57,14 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
     if not evidence.reads_all_topics:
         notes.append(HIDDEN_TOPICS_NOTE)
     return Timeline(sorted(lines, key=_rank_by_time), notes)
+
+
+def build_lines(evidence: Evidence, sees_group: Callable[[str], bool]) -> list[Line]:
+    """Return one line for each record of which `evidence` has copies, in any order."""
+    copies_by_original: defaultdict[Original, list[Copy]] = defaultdict(list)
+    for copy in evidence.copies:
+        copies_by_original[copy.original].append(copy)
+    return [_build_line(related, evidence, sees_group) for related in copies_by_original.values()]
 
 
 def _rank_by_time(line: Line) -> tuple[int, str, int, int]:
