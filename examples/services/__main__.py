@@ -11,9 +11,21 @@ import shlex
 import signal
 import subprocess
 import sys
+import threading
+from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
+
+REMINDER_S = 20
+"""By then, the services have handled all orders, and their log has pushed the first lines out of sight."""
+
+
+def show_log(lines: Iterable[str]) -> None:
+    """Print the log of the broker, without its audit log. The console has a page for that."""
+    for line in lines:
+        if '"logger":"redbroker.audit"' not in line:
+            print(line, end="", file=sys.stderr)
 
 
 def main(stack: ExitStack) -> None:
@@ -22,24 +34,33 @@ def main(stack: ExitStack) -> None:
     storage_url = f"embedded:{folder}/data"
     variables = {"REDBROKER_STORAGE_URL": storage_url, "PYTHONPATH": str(Path(__file__).parents[2])}
 
-    def start(line: str, stdout: int | None = None) -> subprocess.Popen[str]:
+    def start(line: str, output: int | None = None) -> subprocess.Popen[str]:
         process = subprocess.Popen(
             [sys.executable, "-m", "redbroker", *line.split()],
             cwd=folder,
             env=os.environ | variables,
             text=True,
-            stdout=stdout,
+            stdout=output,
+            stderr=output,
             start_new_session=True,
         )
         stack.callback(stack.enter_context(process).terminate)
         return process
 
-    for line in start("dev --data-dir data --port 0 --http-port 0", subprocess.PIPE).stdout or ():
+    broker = start("dev --data-dir data --port 0 --http-port 0", subprocess.PIPE)
+    threading.Thread(target=show_log, args=[broker.stderr], daemon=True).start()
+    for line in broker.stdout or ():
         print(line, end="", flush=True)
         if line.startswith("ready"):
-            print(f"console  http://{line.partition('  http ')[2].split()[0]}/")
-            print(f"commands  export REDBROKER_STORAGE_URL={shlex.quote(storage_url)}")
-            print("try  redbroker trace 2    # order 2 will be paid, but not shipped", flush=True)
+            hints = (
+                f"console  http://{line.partition('  http ')[2].split()[0]}/\n"
+                f"commands  export REDBROKER_STORAGE_URL={shlex.quote(storage_url)}\n"
+                "try  redbroker trace 2    # order 2 is paid, but not shipped"
+            )
+            print(hints, flush=True)
+            reminder = threading.Timer(REMINDER_S, lambda text: print(text, flush=True), args=[hints])
+            reminder.start()
+            stack.callback(reminder.cancel)
             for name in ("mails", "shipping", "billing", "orders"):
                 start(f"run examples.services.{name}:app")
             break

@@ -7,6 +7,9 @@ from sqlalchemy import text
 from examples.services.shared import Declined, Paid, Placed, database
 from redbroker import RedBroker
 
+ORDERS_MAX = 4
+"""Few enough that you can read the whole log."""
+
 app = RedBroker()
 engine = database("orders", "state TEXT")
 orders = app.topic("orders", key=str, value=Placed)
@@ -19,6 +22,8 @@ outbox = app.outbox(engine)
 def buy() -> None:
     """Store an order and its event in one transaction, as a web request would."""
     with engine.begin() as db:
+        if db.scalar(text("SELECT count(*) FROM orders")) >= ORDERS_MAX:
+            return
         order = db.execute(text("INSERT INTO orders (state) VALUES ('placed')")).lastrowid
         cents = 900 if order % 3 else 90_000
         country = "IT" if order == 2 else "DE"
