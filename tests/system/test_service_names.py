@@ -189,6 +189,9 @@ def test_the_console_shows_services_as_text_and_only_in_groups_that_the_user_may
     )
     assert [row[2] for row in list_cells(get_page("root", "/groups"), "groups")] == [name, name]
 
+    assert get_page("root", "/find?q=shop").count("group of the service &lt;b&gt;shop") == 2
+
+    assert "billing" not in get_page("alice", "/find?q=shop")
     assert "shop" not in get_page("alice", "/")
     site.run(partial(allow, name="billing", kind=ResourceType.GROUP, operation=Operation.DESCRIBE))
     overview = get_page("alice", "/")

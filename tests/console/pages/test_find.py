@@ -46,7 +46,7 @@ def test_the_only_match_opens_at_once(site: Site, tab: Any) -> None:
     site.run(fill)
     tab.goto("/")
     tab.keyboard.press("f")
-    tab.keyboard.type("a&b")
+    tab.keyboard.type("a&b <i>")
     tab.keyboard.press("Enter")
     tab.wait_for_url("**/group?name=a%26b+%3Ci%3E")
     assert tab.locator("h1").inner_text() == "a&b <i>"

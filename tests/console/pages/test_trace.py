@@ -241,7 +241,10 @@ def test_the_search_field_finds_names_and_does_not_hide_a_key_that_is_part_of_on
     site.run(fill)
     site.run(lambda connection: connection.engine.topics.create("payments.shipping.retry-7", 1))
     assert TextBrowser(site, "/find?q=7").path == "/trace"
-    assert TextBrowser(site, "/find?q=bill").path == "/group"
+    assert TextBrowser(site, "/find?q=billing").path == "/group"
+    beginning_of_a_name = TextBrowser(site, "/find?q=bill").text
+    assert "billing group" in beginning_of_a_name
+    assert "Trace it as a key" in beginning_of_a_name
     assert TextBrowser(site, "/find?name=dlq").path == "/topics/payments.dlq"
     browser = TextBrowser(site, "/find?q=dlq")
     assert "payments.dlq topic" in browser.text
