@@ -52,9 +52,11 @@ class DelayedMatches(TypedDict):
 async def find_delayed_jobs(engine: Engine, request: ReportRequest) -> DelayedMatches:
     """Return the waiting jobs that contain one of the option `needles`: bytes in hex, with commas between them.
 
-    It searches the queues whose group the reader may see, in the topics that the reader may read.
+    It searches the queues whose group the reader may see, in the topics that the reader may read. Without
+    that option, it only lists these topics.
     """
-    search = _DelayedSearch(engine, _parse_needles(request.options.get("needles", "")))
+    needles = _parse_needles(request.options["needles"]) if "needles" in request.options else []
+    search = _DelayedSearch(engine, needles)
     await engine.topics.reload()
     topics = engine.topics.all()
     names = set()
@@ -64,6 +66,8 @@ async def find_delayed_jobs(engine: Engine, request: ReportRequest) -> DelayedMa
     # A queue has no group until its first process starts, but its jobs can be sent before.
     names.update(name for name in topics if request.sees_group(name) and engine.topics.configs.is_queue(name))
     readable_names = [name for name in sorted(names) if request.allows(Permission.READ_TOPIC, name)]
+    if not needles:
+        return {"jobs": [], "topics": readable_names, "unfinished_topics": []}
     unfinished_names = set()
     for name in readable_names:
         for partition in range(topics[name].partitions):

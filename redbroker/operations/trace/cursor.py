@@ -41,11 +41,13 @@ class PartitionCursor:
     """Whether a batch after `position` could not be searched."""
     has_earlier_page: bool = False
     """Whether there are matches after `position` that an earlier page has shown, and `found_offsets` lacks."""
+    has_open_transaction: bool = False
+    """Whether a transaction hid the records from `end` on when the search began."""
     found_offsets: list[int] = field(default_factory=list)
 
 
 Int64 = Annotated[int, Field(ge=-(1 << 63), lt=1 << 63)]
-ROWS = TypeAdapter(list[tuple[str, str, int, Int64, Int64, Int64 | None, bool, bool, list[Int64]]])
+ROWS = TypeAdapter(list[tuple[str, str, int, Int64, Int64, Int64 | None, bool, bool, bool, list[Int64]]])
 
 
 def encode_cursor(query: Query, cursors: Iterable[PartitionCursor]) -> str:

@@ -35,19 +35,28 @@ class DelayedCopies(NamedTuple):
     unfinished_topics: list[str]
 
 
+async def list_job_topics(cluster: Cluster) -> set[str]:
+    """Return the topics of the queues that the user may see. Raises KafkaError."""
+    report = await cluster.load_report(catalog.ALL_QUEUES_DELAYED)
+    return {name for name in report["topics"] if _sees_queue(cluster, name)}
+
+
+def _sees_queue(cluster: Cluster, topic: str) -> bool:
+    return cluster.caller.sees_group(topic) or cluster.caller.sees_group(queue_of(topic))
+
+
 async def find_delayed_copies(
     cluster: Cluster, query: Query, ends: Mapping[TopicPartition, int], may_read: Callable[[str], bool]
 ) -> DelayedCopies:
     """Return the matching jobs that wait beside the log, or were appended at or after `ends`. Raises KafkaError."""
-    matcher = Matcher(query)
-    needles = ",".join(needle.hex() for needle in matcher.needles)
+    needles = ",".join(needle.hex() for needle in Matcher(query).needles)
     report = await cluster.load_report(catalog.ALL_QUEUES_DELAYED, needles=needles)
-    sees_group = cluster.caller.sees_group
+    matcher = Matcher(query, job_topics=report["topics"])
     copies: list[Copy] = []
     unfinished_topics = []
     for name in report["topics"]:
         topic = cluster.get_topics().get(name)
-        if topic is None or not may_read(name) or not (sees_group(name) or sees_group(queue_of(name))):
+        if topic is None or not may_read(name) or not _sees_queue(cluster, name):
             continue
         # A job can move to the log at any time. So the log is read second, and a job that is in both counts there.
         appended, is_complete = await _read_appended(cluster, topic, matcher, ends)
@@ -69,7 +78,7 @@ def _parse_row(cluster: Cluster, topic: Topic, row: DelayedMatchRow, matcher: Ma
         record = next(iter_candidates(stored, matcher, cluster.settings.frame_bytes_max), None)
     except KafkaError:
         return None
-    if record is None or not matcher.locate(record):
+    if record is None or not matcher.locate(record, topic.name):
         return None
     copy = classify_record(topic, row["partition"], record._replace(offset=NO_OFFSET))
     if copy.kind == "original":
@@ -98,6 +107,8 @@ async def _read_appended(
                 candidates = list(iter_candidates(batch.stored, matcher, reader.bytes_max))
             except KafkaError:
                 return copies, False
-            matches = [record for record in candidates if record.offset >= batch.start and matcher.locate(record)]
+            matches = [
+                record for record in candidates if record.offset >= batch.start and matcher.locate(record, topic.name)
+            ]
             copies += [classify_record(topic, batch.partition, record) for record in matches]
     return copies, reader.is_done

@@ -105,6 +105,7 @@ class PartitionSearch:
         if self.cursor.end < 0:
             self.cursor.end = bounds.last_stable_offset
             self.cursor.position = bounds.last_stable_offset
+            self.cursor.has_open_transaction = bounds.last_stable_offset < bounds.high_watermark
         offset_count = bounds.log_end_offset - bounds.log_start_offset
         if bounds.nbytes > 0 and offset_count > 0:
             self._record_bytes = max(1.0, bounds.nbytes / offset_count)
@@ -203,7 +204,8 @@ class PartitionSearch:
         """Add the matches in one batch to the window. Raises KafkaError if the batch cannot be decoded."""
         candidates = iter_candidates(stored, self._matcher, self._cluster.settings.frame_bytes_max)
         for count, record in enumerate(candidates, start=1):
-            if window.start <= record.offset < window.end and (matched_in := self._matcher.locate(record)):
+            is_in_window = window.start <= record.offset < window.end
+            if is_in_window and (matched_in := self._matcher.locate(record, self._topic.name)):
                 found = FoundRecord(self._topic.name, self.cursor.partition, record, matched_in)
                 window.matches.append(found)
                 window.held_bytes += measure_record(found)

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple
 from uuid import UUID
 
+from redbroker.app.retries import HEADER_PREFIX
 from redbroker.base.errors import UsageError
+from redbroker.engine.shares import dead_letters
+from redbroker.operations.trace.words import Word, unescape_json
 from redbroker.wire.record_set import to_varint
 from redbroker.wire.schema_ids import prepend_header_id, read_id_prefix
 
@@ -17,22 +21,26 @@ if TYPE_CHECKING:
     from redbroker.wire.records import Record
 
 VALUE_CHARS_MAX = 1_000
-OWN_HEADER_PREFIXES = ("redbroker-", "rb-", "__")
+BOOKKEEPING_HEADER = re.compile(
+    r"redbroker-.*|rb-(change|foreign-key|now|origin|resent-from|row|subscribed)"
+    r"|__(dlq|connect|streams)\.errors\..*|__(key|value)_schema_id"
+)
 """Headers with attempts, offsets and schema ids, whose numbers would be mistaken for the number of an order."""
-TRACE_HEADER = "traceparent"
-TRACE_ID = slice(3, 35)
-"""The header is `00-TRACE_ID-SPAN_ID-FLAGS`."""
+TRACE_ID_FIELDS = {"traceparent": slice(1, 2), "b3": slice(0, 1)}
+"""These headers are `00-TRACE_ID-SPAN_ID-FLAGS` and `TRACE_ID-SPAN_ID-SAMPLED`."""
+ORIGIN_HEADERS = (HEADER_PREFIX + "origin", dead_letters.PREFIX + "topic")
+"""In a dead letter, one of them begins with the topic of its original."""
 PROTOBUF_KEY = b"\x00\x0a"
 """How a key in Protobuf begins: it is the first message of its schema, whose field 1 is a string."""
-WORD_BYTE = rb"[0-9A-Za-z_\x80-\xff-]"
-"""With the hyphen, because otherwise 1042 would be found in many UUIDs."""
 INTEGER = re.compile(r"0|-?[1-9][0-9]{0,18}")
 UUID_CHARS = 36
 
 
 @dataclass(frozen=True)
 class Query:
-    """Asks for the records that have `value` as their key or in a header; with `in_values`, also in their value.
+    """Asks for the records that have `value` as their key or in a header, and the jobs with it in their arguments.
+
+    With `in_values`, it may also be in the value of any record.
 
     Raises `UsageError` if `value` is empty, too long, or no valid text.
     """
@@ -52,7 +60,7 @@ class Query:
 
 
 class FoundRecord(NamedTuple):
-    """A record that a trace has found. `matched_in` is `key`, `header NAME` or `value`: the first that applies."""
+    """A record that a trace has found. `matched_in` is the first of `key`, `header NAME`, `arguments` and `value`."""
 
     topic: str
     partition: int
@@ -67,12 +75,13 @@ class Matcher:
     bytes as which most producers store the value as a key.
     """
 
-    def __init__(self, query: Query) -> None:
+    def __init__(self, query: Query, job_topics: Collection[str] = ()) -> None:
+        self._job_topics = frozenset(job_topics)
         self._in_values = query.in_values
         # A shell passes bytes that are no UTF-8 as surrogates.
         self._text = query.value.encode(errors="surrogateescape")
         json_strings = _encode_as_json(query.value)
-        spellings = {self._text, *(string[1:-1] for string in json_strings)}
+        self._word = Word(query.value)
         binary_ids = _encode_as_binary(query.value)
         avro_numbers = {to_varint(number) for number in _parse_int64(query.value)}
         avro_string = to_varint(len(self._text)) + self._text
@@ -82,30 +91,38 @@ class Matcher:
         if len(query.value) == UUID_CHARS:
             self.likely_keys.add(b'"%s"' % self._text)  # the SDK stores a `UUID` as JSON
         self._keys = {self._text, *json_strings, *binary_ids}
-        self.needles = _drop_redundant(spellings | binary_ids | avro_numbers)
+        self.needles = _drop_redundant(self._word.needles | binary_ids | avro_numbers)
         self._schema_keys = (self._text, *json_strings, avro_string, *avro_numbers, PROTOBUF_KEY + protobuf_string)
         self._schema_strings = (avro_string, protobuf_string)
-        words = [
-            b"%s(?<!%s%s)(?!%s)" % (escaped, WORD_BYTE, escaped, WORD_BYTE) for escaped in map(re.escape, spellings)
-        ]
-        # The check of the byte before a word comes after the word, because `re` is fast only if a literal comes first.
-        self._find_word = re.compile(b"|".join(words)).search
 
-    def locate(self, record: Record) -> str | None:
-        """Return where a record has the value: `key`, `header NAME` or `value`. Return None if it does not."""
-        # For a short value such as 7, this runs for most records. So the common cases need no further call.
+    def locate(self, record: Record, topic: str = "") -> str | None:
+        """Return where a record has the value: `key`, `header NAME`, `arguments` or `value`. Otherwise, return None."""
+        # For a short value such as 7, this runs for most records. So the common cases need few calls.
         key = record.key
         if key and (key in self._keys or (key.endswith(self._schema_keys) and self._has_schema_key(record))):
             return "key"
+        if key and key.startswith(b'"') and unescape_json(key) == b'"%s"' % self._text:
+            return "key"
         for name, data in record.headers:
-            if name == TRACE_HEADER:
-                if data and self._text in (data, data[TRACE_ID]):
-                    return f"header {name}"
-            elif data and (data in self._keys or self._find_word(data)) and not name.startswith(OWN_HEADER_PREFIXES):
+            if data and self._is_in_header(name, data):
                 return f"header {name}"
-        if self._in_values and record.value and self._is_in_value(record):
-            return "value"
+        is_job = self._is_job(record, topic)
+        if (is_job or self._in_values) and record.value and self._is_in_value(record):
+            return "arguments" if is_job else "value"
         return None
+
+    def _is_job(self, record: Record, topic: str) -> bool:
+        """Return whether a record of this topic is a job, or the dead letter of one."""
+        for name, data in record.headers:
+            if name in ORIGIN_HEADERS and data and data.partition(b"/")[0].decode(errors="replace") in self._job_topics:
+                return True
+        return topic in self._job_topics
+
+    def _is_in_header(self, name: str, data: bytes) -> bool:
+        """Return whether a header has the word. Of a trace context, only the whole and its trace id count."""
+        if trace_id_field := TRACE_ID_FIELDS.get(name.lower()):
+            return self._text in (data, *data.split(b"-")[trace_id_field])
+        return (data in self._keys or self._word.is_in(data)) and not BOOKKEEPING_HEADER.fullmatch(name)
 
     def _has_schema_key(self, record: Record) -> bool:
         """Return whether the key of a record has a schema id, and is the value in Avro, JSON Schema or Protobuf."""
@@ -113,7 +130,7 @@ class Matcher:
 
     def _is_in_value(self, record: Record) -> bool:
         """Return whether the value of a record has the word, or has a schema and a field with exactly this string."""
-        if self._find_word(record.value or b""):
+        if self._word.is_in(record.value or b""):
             return True
         # In Avro and Protobuf, the bytes around a string can look like letters.
         data = _strip_schema_id(record, "value")

@@ -23,6 +23,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.loads import limit_page_bytes
 from redbroker.operations.trace.cursor import FOUND_MAX, TOPIC_ID_CHARS, PartitionCursor, decode_cursor, encode_cursor
+from redbroker.operations.trace.delayed_jobs import list_job_topics
 from redbroker.operations.trace.key_partitions import list_key_partitions
 from redbroker.operations.trace.partition_search import FOUND_BYTES_MAX, PartitionSearch, Window
 from redbroker.operations.trace.query import FoundRecord, Matcher, Query
@@ -170,6 +171,7 @@ class Search:
     async def open(self, cursors: list[PartitionCursor] | None, may_read: Callable[[str], bool]) -> None:
         """Load the topics and their bounds, and the records that `cursors` has found. None begins a new search."""
         await self._cluster.reload_topics()
+        await self._load_job_topics()
         topics = []
         for name, topic in sorted(self._cluster.get_topics().items()):
             if name.startswith(INTERNAL_TOPIC_PREFIX) or not self._cluster.caller.sees_topic(name):
@@ -194,6 +196,14 @@ class Search:
         for some_partitions in split_into_chunks(with_found, WINDOWS_AT_ONCE):
             await asyncio.gather(*map(self._restore_found, some_partitions))
 
+    async def _load_job_topics(self) -> None:
+        """Let the matcher know which topics belong to queues. If that fails, it becomes a fault."""
+        try:
+            self._matcher = Matcher(self.query, await list_job_topics(self._cluster))
+        except KafkaError as error:
+            if not self.query.in_values:
+                self._faults.append(f"The arguments of jobs are not searched: {error.message}")
+
     async def _open_topic(
         self, topic: Topic, cursors: Mapping[tuple[str, str, int], PartitionCursor]
     ) -> list[PartitionSearch]:
@@ -215,7 +225,7 @@ class Search:
                 _note_failure(partition, bounds)
             else:
                 partition.set_bounds(bounds)
-                self._faults += _describe_gaps(partition.cursor, bounds)
+                self._faults += _describe_gaps(partition.cursor)
         return partitions
 
     async def _restore_found(self, partition: PartitionSearch) -> None:
@@ -284,15 +294,16 @@ def _get_reached_ms(partition: PartitionSearch) -> float:
     return inf if partition.cursor.reached_ms is None else partition.cursor.reached_ms
 
 
-def _describe_gaps(cursor: PartitionCursor, bounds: Bounds) -> list[str]:
+def _describe_gaps(cursor: PartitionCursor) -> list[str]:
     """Return sentences about the records of a partition that no later step will search."""
     name = f"{cursor.topic}:{cursor.partition}"
     sentences = []
     if cursor.has_damaged_batch:
         sentences.append(f"An earlier step could not search a part of {name}.")
-    if cursor.end == bounds.last_stable_offset < bounds.high_watermark:
+    if cursor.has_open_transaction:
         sentences.append(
-            f"{name} has an open transaction, so its records from offset {cursor.end} on are not searched."
+            f"{name} had an open transaction when this trace began, "
+            f"so its records from offset {cursor.end} on are not searched."
         )
     return sentences
 

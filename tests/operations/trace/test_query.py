@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 import struct
 from typing import Any
 from uuid import UUID
@@ -16,6 +17,7 @@ from redbroker.operations.trace.batches import iter_candidates, select_candidate
 from redbroker.operations.trace.key_partitions import list_key_partitions
 from redbroker.operations.trace.query import Matcher, Query
 from redbroker.wire.records import Record, build_batch
+from tests.support.repetitions import seeds
 
 ID = "3f2b8c1e-1042-4d6a-9c3b-7e5f0a1d2c4b"
 TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -84,6 +86,47 @@ def test_a_value_has_it_as_a_word_or_as_a_string_of_a_schema() -> None:
     assert locate("Zoë", value=json.dumps({"name": "Zoë"}).encode()) == "value"
     assert locate("a.c", value=b"abc a.cd") is None
     assert locate(ID, value=SCHEMA_ID + b"H" + ID.encode() + b"B") == "value"  # H is its length in Avro
+
+
+def test_only_the_headers_with_bookkeeping_are_left_out() -> None:
+    assert locate("7", rb_request_id=b"7") == "header rb-request-id"
+    assert locate("7", __correlation=b"7") == "header __correlation"
+    for name in ("rb-now", "rb-resent-from", "__dlq.errors.offset", "__connect.errors.offset"):
+        assert locate("7", **{name: b"7"}) is None
+
+
+def test_a_trace_id_is_found_in_other_headers_of_a_trace_context() -> None:
+    assert locate(TRACE_ID, Traceparent=f"00-{TRACE_ID}-00f067aa0ba902b7-01".encode()) == "header Traceparent"
+    assert locate(TRACE_ID, b3=f"{TRACE_ID}-00f067aa0ba902b7-1".encode()) == "header b3"
+    assert locate("1", b3=f"{TRACE_ID}-00f067aa0ba902b7-1".encode()) is None
+
+
+def write_json_string(text: str, draw: random.Random) -> bytes:
+    """Write a string as any JSON library might: each character but the plainest ones has one of its spellings."""
+    spelled = ""
+    for character in text:
+        digits = character.encode("utf-16-be").hex(" ", 2).split()
+        spellings = [json.dumps(character, ensure_ascii=False)[1:-1].replace("/", draw.choice(["/", r"\/"]))]
+        if not (character.isascii() and character.isalnum()):
+            spellings += ["".join(rf"\u{case(unit)}" for unit in digits) for case in (str.lower, str.upper)]
+        spelled += draw.choice(spellings)
+    assert json.loads(f'"{spelled}"') == text
+    return f'"{spelled}"'.encode()
+
+
+@pytest.mark.parametrize("seed", seeds(quick=3, total=100))
+def test_a_word_is_found_however_json_spells_it(seed: int) -> None:
+    draw = random.Random(seed)
+    separators = ["", " ", "\n", "\t", "“", "\u00a0", "<", "/", '"', "😀"]
+    letters = ["x", "ü", "東", "9"]
+    for _ in range(200):
+        word = "".join(draw.choices(["Q", "ord", "ß", "京", "/", "&", "+", "🎁", "\\"], k=draw.randint(1, 4)))
+        assert locate(word, key=write_json_string(word, draw)) == "key"
+        text = draw.choice(separators) + word + draw.choice(separators)
+        assert locate(word, value=write_json_string(text, draw)) == "value", text
+        assert locate(word, value=text.encode()) == "value", text
+        assert locate("Q7", value=write_json_string(draw.choice(letters) + "Q7", draw)) is None
+        assert locate("Q7", value=("Q7" + draw.choice(letters)).encode()) is None
 
 
 @pytest.mark.parametrize("text", ["", "x" * 1_001, "\ud800"])

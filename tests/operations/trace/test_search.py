@@ -329,8 +329,22 @@ async def test_an_open_transaction_is_reported(engine: Engine) -> None:
     search = await search_all(OverRedis(engine))
     assert list_positions(search) == [("orders", 0, 0)]
     assert search.progress.faults == (
-        "orders:0 has an open transaction, so its records from offset 1 on are not searched.",
+        "orders:0 had an open transaction when this trace began, so its records from offset 1 on are not searched.",
     )
+
+
+async def test_a_cursor_remembers_what_a_transaction_has_hidden(engine: Engine) -> None:
+    topic = await engine.topics.create("orders", 1)
+    await append(engine, topic, 0, build_keyed(KEY))
+    writer = LogWriter(engine.log, topic, 1)
+    await writer.write((b"other", b"open"))
+    await append(engine, topic, 0, build_keyed(KEY))
+    first = await begin(OverRedis(engine))
+    await writer.end(commit=True)
+    search = await search_all(OverRedis(engine), first.cursor)
+    assert list_positions(search) == [("orders", 0, 0)]
+    [fault] = search.progress.faults
+    assert "from offset 1 on are not searched" in fault
 
 
 @pytest.mark.parametrize("method", ["read", "load_bounds"])

@@ -259,6 +259,27 @@ async def test_delayed_jobs_are_searched_in_pages_and_within_a_limit(
 
 
 @virtual_time
+async def test_a_job_is_found_by_its_arguments_also_when_only_its_dead_letter_is_left(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    mails = app.queue("mails", value=str, partitions=1, retry=Retry(attempts=1))
+
+    @mails.worker
+    async def send_mail(text: str) -> None:
+        raise ValueError("no address")
+
+    async with app:
+        await app.send("notes", "order 7")
+        await mails.send("order 7")
+        await mails.send("order 77")
+        await mails.send("remind of order 7", delay=1_000)
+        await asyncio.sleep(5)
+        engine = app.connection.engine
+        assert list_states(await trace(OverRedis(engine), "7")) == [{"mails": "dead"}, {"mails": "delayed"}]
+        await engine.log.trim([(engine.topics.all()["mails"], 0, 2)])
+        assert list_states(await trace(OverRedis(engine), "7")) == [{"mails": "dead"}, {"mails": "delayed"}]
+
+
+@virtual_time
 async def test_an_old_worker_gives_lines_without_states(connection: Connection) -> None:
     class OldCluster(OverRedis):
         async def load_report(self, *_: Any, **__: str) -> Any:
