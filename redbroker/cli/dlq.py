@@ -23,7 +23,15 @@ from redbroker.base.units import format_count
 from redbroker.cli import dlq_dismiss
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.consume import build_decoded_fields, warn_of_registry
-from redbroker.cli.dlq_shared import CAUSE_CHARS_MAX, Name, open_sender, parse_position
+from redbroker.cli.dlq_shared import (
+    CAUSE_CHARS_MAX,
+    ForceOption,
+    Name,
+    open_sender,
+    parse_position,
+    report_findings,
+    require_dead_letters,
+)
 from redbroker.cli.output import make_console, print_json, print_rows, show_progress
 from redbroker.cli.running import load_cluster_settings, run
 from redbroker.cli.shared import (
@@ -233,7 +241,7 @@ def resend(
     name: Name,
     positions: Annotated[
         list[str] | None,
-        typer.Argument(metavar="PARTITION:OFFSET", help="The dead letters to send, even if they were sent before."),
+        typer.Argument(metavar="PARTITION:OFFSET", help="The dead letters to send, also dismissed or resent ones."),
     ] = None,
     resend_all: Annotated[
         bool, typer.Option("--all", "-a", help="All dead letters that were neither sent nor dismissed.")
@@ -253,6 +261,7 @@ def resend(
             help="Send one dead letter with the corrected value in this file; - is standard input.",
         ),
     ] = None,
+    force: ForceOption = False,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
     yes: YesOption = False,
@@ -263,7 +272,8 @@ def resend(
     The headers of a dead letter name its topic. The question and --dry-run show these topics.
     The records get a new timestamp, and their key selects the partition.
     With --only-failed-group, a record goes to a retry topic of its group, and no other group sees it.
-    Without it, every group that reads the topic receives the record: once, also if several groups failed on it.
+    If the record was sent to that group again before, this needs --force.
+    Without --only-failed-group, every group that reads the topic receives it: once, also if several failed on it.
     The dead-letter topic keeps them, marked as resent.
     Ctrl-C stops after the dead letters that are being sent. If the process is killed,
     the next --all may send up to 100 dead letters twice.
@@ -278,6 +288,7 @@ def resend(
         print(f"warning: {value} is empty, perhaps because a command before this one failed.", file=sys.stderr)
     settings = load_cluster_settings(storage)
 
+    from redbroker.operations.dead_letters.repeats import Findings, check_resend
     from redbroker.operations.dead_letters.resending import Selection
 
     # Dead letters that the user names are sent even if they were resent before.
@@ -287,6 +298,15 @@ def resend(
         corrected=corrected,
         only_failed_group=only_failed_group,
     )
+
+    async def check_selected(cluster: Cluster) -> Findings:
+        topic = await find_topic(cluster, name)
+        await cluster.require_readable(name)
+        if not yes and not dry_run:  # scripts rely on a result that lists the missing ones
+            await require_dead_letters(cluster, topic, chosen_positions)
+        return await check_resend(cluster, topic, selection, may_read=cluster.is_readable)
+
+    report_findings(run_with_cluster(settings, check_selected), allows_repeats=force or not only_failed_group)
     confirm_and_resend(settings, name, selection, output=output, yes=yes, dry_run=dry_run)
 
 
@@ -353,16 +373,21 @@ def confirm_and_resend(
 def _describe_resend(topic_name: str, record_count: int, preview: ResendPreview, refused: Counter[str]) -> str:
     """Return the sentence that a user confirms. `refused` are those targets of the preview that get nothing."""
     sentence = f"resend {format_count(record_count, 'record')} of {topic_name}"
-    destinations = []
-    for target, count in (preview.targets - refused).items():
-        destination = f"the group {preview.groups[target]} ({target})" if target in preview.groups else target
-        destinations.append(f"{count:,} to {destination}")
-    if destinations:
-        sentence += ": " + ", ".join(destinations)
+    if accepted := preview.targets - refused:
+        sentence += ": " + _describe_destinations(accepted, preview.groups)
     sentence += _describe_merged(preview.merged_count)
     if refused:
         sentence += "; leave " + ", ".join(f"{count:,} for {target}" for target, count in refused.items())
     return sentence
+
+
+def _describe_destinations(count_by_target: Counter[str], group_by_target: dict[str, str]) -> str:
+    """Return how many records go to each topic, or to the group that alone reads it."""
+    destinations = []
+    for target, count in count_by_target.items():
+        destination = f"the group {group_by_target[target]} ({target})" if target in group_by_target else target
+        destinations.append(f"{count:,} to {destination}")
+    return ", ".join(destinations)
 
 
 def _describe_merged(count: int) -> str:
@@ -385,8 +410,8 @@ def _report_outcome(topic_name: str, outcome: ResendOutcome, output: Format) -> 
     else:
         sentence = f"resent {format_count(outcome.sent.total(), 'record')}"
         if outcome.sent:
-            sentence += ": " + ", ".join(f"{count:,} to {topic}" for topic, count in outcome.sent.items())
-        print(sentence + _describe_merged(outcome.merged_count))
+            sentence += ": " + _describe_destinations(outcome.sent, outcome.groups)
+        print(escape_controls(sentence + _describe_merged(outcome.merged_count)))
     problems = [f"{format_count(count, 'record')} not sent: {reason}" for reason, count in outcome.skipped.items()]
     problems += [f"{topic_name} has no dead letter {position}" for position in missing]
     for problem in problems:

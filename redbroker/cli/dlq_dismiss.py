@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -10,7 +9,7 @@ import typer
 from redbroker.admin.lookups import find_topic
 from redbroker.base.errors import UsageError
 from redbroker.base.units import format_count
-from redbroker.cli.dlq_shared import CAUSE_CHARS_MAX, Name, open_sender, parse_position
+from redbroker.cli.dlq_shared import CAUSE_CHARS_MAX, Name, open_sender, parse_position, require_dead_letters
 from redbroker.cli.output import print_json
 from redbroker.cli.running import load_cluster_settings, run
 from redbroker.cli.shared import DryRunOption, Format, FormatOption, StorageOption, YesOption, confirm, run_with_cluster
@@ -18,7 +17,6 @@ from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
-    from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.dead_letters.dismissing import DismissOutcome, DismissPreview
     from redbroker.operations.dead_letters.letters import DeadLetter, Span
 
@@ -63,7 +61,7 @@ def dismiss(
         topic = await find_topic(cluster, name)
         for permission in (Permission.READ_TOPIC, Permission.WRITE_TOPIC):
             await cluster.require_permission(permission, name)
-        await _require_dead_letters(cluster, topic, chosen_positions)
+        await require_dead_letters(cluster, topic, chosen_positions)
         span = await resolve_span(cluster, topic, chosen_positions)
         return span, await dismissing.preview_dismissal(cluster, topic, span, is_selected)
 
@@ -89,19 +87,6 @@ def dismiss(
         parts += [f"{count:,} {state} before" for state, count in outcome.closed_before.items()]
     parts.append(f"{open_count:,} open")
     print("; ".join(parts))
-
-
-async def _require_dead_letters(cluster: Cluster, topic: Topic, positions: Collection[tuple[int, int]]) -> None:
-    """Raise `UsageError` unless there is a dead letter at each (partition, offset)."""
-    from redbroker.operations.dead_letters.letters import read_dead_letters, resolve_span
-
-    missing = set(positions)
-    if existing := [(partition, offset) for partition, offset in positions if partition < topic.partitions]:
-        async for dead_letter in read_dead_letters(cluster, topic, await resolve_span(cluster, topic, existing)):
-            missing.discard((dead_letter.partition, dead_letter.record.offset))
-    if missing:
-        listed = ", ".join(f"{partition}:{offset}" for partition, offset in sorted(missing))
-        raise UsageError(f"{topic.name} has no dead letter {listed}; see `redbroker dlq list {topic.name}`")
 
 
 def _describe(topic_name: str, preview: DismissPreview) -> str:

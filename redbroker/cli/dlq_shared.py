@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Annotated
 
@@ -11,16 +11,24 @@ import typer
 
 from redbroker.admin.lookups import find_topic
 from redbroker.base.errors import UsageError
+from redbroker.base.logs import escape_controls
 from redbroker.cli.completion import complete_topics
 from redbroker.cli.running import build_connection, open_kafka_port
+from redbroker.cli.shared import print_note
 
 if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.operations.dead_letters.repeats import Findings
     from redbroker.operations.dead_letters.senders import Sender
     from redbroker.settings.config import Settings
 
 Name = Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=complete_topics, help="The dead-letter topic.")]
 
+ForceOption = Annotated[bool, typer.Option("--force", help="Send it also if the group then handles it twice.")]
+
 CAUSE_CHARS_MAX = 80
+SHOWN_REPEATS_MAX = 5
 
 
 def parse_position(word: str, noun: str = "dead letter") -> tuple[int, int]:
@@ -29,6 +37,34 @@ def parse_position(word: str, noun: str = "dead letter") -> tuple[int, int]:
     if not match:
         raise UsageError(f"{word!r} is not a {noun}: use PARTITION:OFFSET, such as 0:17")
     return int(match[1]), int(match[2])
+
+
+def report_findings(findings: Findings, *, allows_repeats: bool) -> None:
+    """Print what is known before a repair. Raise `UsageError` if it repeats an earlier one, unless that is allowed."""
+    repeats = findings.repeats[:SHOWN_REPEATS_MAX]
+    if other_count := len(findings.repeats) - len(repeats):
+        repeats.append(f"The same holds for {other_count:,} more.")
+    for note in findings.notes:
+        print_note(escape_controls(note))
+    if findings.refusal:
+        raise UsageError(f"Nothing was sent. {findings.refusal}")
+    if repeats and not allows_repeats:
+        raise UsageError(f"Nothing was sent. {' '.join(repeats)} Fix: to repeat the work on purpose, add --force.")
+    for repeat in repeats:
+        print_note(escape_controls(repeat))
+
+
+async def require_dead_letters(cluster: Cluster, topic: Topic, positions: Collection[tuple[int, int]]) -> None:
+    """Raise `UsageError` unless there is a dead letter at each (partition, offset)."""
+    from redbroker.operations.dead_letters.letters import read_dead_letters, resolve_span
+
+    missing = set(positions)
+    if existing := [(partition, offset) for partition, offset in positions if partition < topic.partitions]:
+        async for dead_letter in read_dead_letters(cluster, topic, await resolve_span(cluster, topic, existing)):
+            missing.discard((dead_letter.partition, dead_letter.record.offset))
+    if missing:
+        listed = ", ".join(f"{partition}:{offset}" for partition, offset in sorted(missing))
+        raise UsageError(f"{topic.name} has no dead letter {listed}; see `redbroker dlq list {topic.name}`")
 
 
 @asynccontextmanager

@@ -13,6 +13,7 @@ from redbroker.base.errors import KafkaError, UsageError, suggest_similar_name
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_groups, complete_topics
+from redbroker.cli.dlq_shared import ForceOption
 from redbroker.cli.output import print_page, print_result, print_rows
 from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import (
@@ -163,7 +164,10 @@ def seek(
 def rerun(
     name: Name,
     topic: Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=complete_topics)],
-    position: Annotated[str, typer.Argument(metavar="PARTITION:OFFSET")],
+    position: Annotated[
+        str | None, typer.Argument(metavar="PARTITION:OFFSET", help="Or give both as a trace prints them: orders:0:17.")
+    ] = None,
+    force: ForceOption = False,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
     yes: YesOption = False,
@@ -173,11 +177,15 @@ def rerun(
 
     The record goes to a retry topic of the group, which only handlers of `subscribe` read.
     A handler with an inbox skips a record that it has handled before.
-    For a dead letter, use `redbroker dlq resend --only-failed-group`, which also marks it as resent.
+    If the group has not finished the record, or its dead letter was resent, this needs --force.
+    For an open dead letter, use `redbroker dlq resend --only-failed-group`, which also marks it as resent.
     """
     from redbroker.cli.rerun import confirm_and_rerun
 
-    confirm_and_rerun(load_cluster_settings(storage), name, topic, position, output=output, yes=yes, dry_run=dry_run)
+    if position is None:
+        topic, _, position = topic.partition(":")
+    settings = load_cluster_settings(storage)
+    confirm_and_rerun(settings, name, topic, position, force=force, output=output, yes=yes, dry_run=dry_run)
 
 
 @app.command()

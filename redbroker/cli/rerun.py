@@ -7,11 +7,12 @@ from typing import TYPE_CHECKING
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.over_redis import OverRedis
 from redbroker.base.logs import escape_controls
-from redbroker.cli.dlq_shared import parse_position
+from redbroker.cli.dlq_shared import parse_position, report_findings
 from redbroker.cli.output import print_result
 from redbroker.cli.running import build_connection, open_kafka_port, run
 from redbroker.cli.shared import Format, confirm, print_note, run_with_cluster
 from redbroker.engine.interface import require_redis
+from redbroker.operations.dead_letters.repeats import Findings, check_reruns
 from redbroker.operations.dead_letters.reruns import INBOX_NOTE, Rerun, plan_rerun, rerun
 
 if TYPE_CHECKING:
@@ -20,16 +21,27 @@ if TYPE_CHECKING:
 
 
 def confirm_and_rerun(
-    settings: Settings, group: str, topic_name: str, position: str, *, output: Format, yes: bool, dry_run: bool
+    settings: Settings,
+    group: str,
+    topic_name: str,
+    position: str,
+    *,
+    force: bool,
+    output: Format,
+    yes: bool,
+    dry_run: bool,
 ) -> None:
     """Ask whether to run the record at `PARTITION:OFFSET` again for a group, send it, and print the result."""
     partition, offset = parse_position(position, noun="record")
 
-    async def load_plan(cluster: Cluster) -> Rerun:
+    async def load_plan(cluster: Cluster) -> tuple[Rerun, Findings]:
         topic = await find_topic(cluster, topic_name)
-        return await plan_rerun(cluster, group, topic, partition, offset)
+        plan = await plan_rerun(cluster, group, topic, partition, offset)
+        findings = await check_reruns(cluster, [group], topic, partition, plan.record, may_read=cluster.is_readable)
+        return plan, findings[group]
 
-    plan = run_with_cluster(settings, load_plan)
+    plan, findings = run_with_cluster(settings, load_plan)
+    report_findings(findings, allows_repeats=force)
     print_note(escape_controls(plan.route.note))
     print_note(INBOX_NOTE)
     target = plan.route.topic

@@ -17,7 +17,7 @@ from redbroker.app.outbox.database import AsyncTransaction, Database, Statements
 from redbroker.app.outbox.handler_transaction import TransactionalHandler
 from redbroker.app.outbox.table_schema import ON_SHARED_INBOX
 from redbroker.app.outbox.transaction_sends import check_outbox
-from redbroker.app.retries import format_origin, parse_origin
+from redbroker.app.retries import format_origin, parse_origin, read_rerun_id
 from redbroker.app.sending.forwarded_ids import HEADER
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
@@ -255,7 +255,8 @@ def _describe_doubtful_skip(event: Context | BatchRecord | Job) -> str | None:
     else:
         topic = event._topic
         stored = event._stored
-    if event.attempt > 1 or read_original_position(stored, topic) is not None:
+    is_resent = read_original_position(stored, topic) is not None or bool(read_rerun_id(stored))
+    if event.attempt > 1 or is_resent:
         return (
             f"{skip}, a retry or a resent dead letter, because its inbox knows the event. That is right if an earlier"
             " attempt has done the work. If that attempt has committed inbox.is_new without the work, the effect is"

@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.wire.records import Record
 
-INBOX_NOTE = "A handler with an inbox skips a record that it has handled before."
+INBOX_NOTE = "A handler with an inbox skips a record that it has handled before with the same key and value."
 PERMISSION_ERRORS = (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED)
 ROUTES_MAX = 1_000
 """So many routes are remembered. The writers of dead letters can name any number of groups."""

@@ -86,6 +86,8 @@ class ResendOutcome:
     """Where the rest begins in each partition, if the time was over before the end."""
     sent: Counter[str] = field(default_factory=Counter)
     """The number of sent records by their destination topic."""
+    groups: dict[str, str] = field(default_factory=dict)
+    """The group of each of these topics that is a retry topic."""
     skipped: Counter[str] = field(default_factory=Counter)
     """The number of selected dead letters that were not sent, by the reason."""
     merged_count: int = 0
@@ -270,6 +272,8 @@ class _ResendRun:
             else:
                 self._outcome.sent[copy.target] += 1
                 self._outcome.merged_count += len(copy.siblings)
+                if copy.route:
+                    self._outcome.groups[copy.target] = copy.route.group
                 if copy.route and copy.route.note:
                     self._outcome.notes.add(copy.route.note)
                 sent_positions += [(copy.dead_letter.partition, copy.dead_letter.record.offset), *copy.siblings]

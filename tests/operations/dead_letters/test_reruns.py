@@ -87,7 +87,7 @@ def test_a_login_reruns_and_repairs_for_one_group(teams: Teams) -> None:
     with running(billing.app):
         billing.wait_for_calls(1)
         topics = succeed(teams.redis, "topic list --format json")
-        assert "inbox" in succeed(alice, "group rerun a.billing a.orders 0:0 --dry-run")
+        assert "inbox" in succeed(alice, "group rerun a.billing a.orders 0:0 --dry-run --force")
         preview = succeed(alice, "dlq resend a.dead --all --only-failed-group --dry-run")
         assert "1 to the group a.billing" in preview
         assert "permission" in teams.user("bob").error("group rerun a.billing a.orders 0:0 --yes")
@@ -95,7 +95,7 @@ def test_a_login_reruns_and_repairs_for_one_group(teams: Teams) -> None:
         assert "no record a.orders:7:0" in alice.error("group rerun a.billing a.orders 7:0 --yes")
         assert "retry-0" not in topics + succeed(teams.redis, "topic list --format json")
 
-        succeed(alice, "group rerun a.billing a.orders 0:0 --yes")
+        succeed(alice, "group rerun a.billing a.orders 0:0 --yes --force")  # the commit may be pending
         billing.wait_for_calls(2)
         correction = teams.file("correction", "milk")
         succeed(alice, "dlq resend a.dead 0:0 --only-failed-group --yes --value", correction)
@@ -116,7 +116,7 @@ def test_a_service_on_the_topic_of_another_team_gets_a_topic_that_it_may_read(te
         # The owner of the topic may not write to the prefix of the group.
         succeed(teams.redis, f"acl add bob -o describe --group {group}")
         assert "Write Topic" in teams.user("bob").error(f"group rerun {group} {topic} 0:0 --yes")
-        output = succeed(teams.redis, f"group rerun {group} {topic} 0:0 --yes")
+        output = succeed(teams.redis, f"group rerun {group} {topic} 0:0 --yes --force")
         assert format_group_retry_topic(topic, group, attempt=0) in output
         shop.wait_for_calls(2)
         bury(teams, f"{group}.dlq", topic, group)
@@ -140,7 +140,7 @@ def test_a_record_waits_for_a_stopped_service_that_begins_at_the_end(teams: Team
         first.wait_for_calls(1)
     bury(teams, "visits.dlq", "visits", "count")
     waits = "Records wait in visits.count.retry-0"
-    assert waits in succeed(teams.redis, "group rerun count visits 0:0 --yes")
+    assert waits in succeed(teams.redis, "group rerun count visits:0:0 --yes")
     assert waits in succeed(teams.redis, "dlq resend visits.dlq --all --only-failed-group --yes")
     second = Service(teams, "visits", "count", auto_offset_reset="latest")
     with running(second.app):

@@ -1,0 +1,167 @@
+"""Says before a repair what is known about its records, and whether it would make a group handle one twice.
+
+The commands and the console ask this first. `resend` and `rerun` themselves send whatever they are given.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from redbroker.base.errors import KafkaError
+from redbroker.operations.dead_letters.letters import DeadLetter, load_marks, read_dead_letters, resolve_span
+from redbroker.operations.trace.copies import classify_record
+from redbroker.operations.trace.copy_reader import CopyReader
+from redbroker.operations.trace.evidence import Evidence, load_evidence
+from redbroker.operations.trace.lines import Outcome
+from redbroker.operations.trace.outcomes import HANDLED_AGAIN
+from redbroker.operations.trace.timeline import build_lines
+
+if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.operations.dead_letters.resending import Selection
+    from redbroker.operations.trace.copies import Copy
+    from redbroker.wire.records import Record
+
+CHECKED_MAX = 100
+"""So many dead letters of one repair are traced."""
+UNFINISHED_STATES = ("waiting", "running", "delayed", "retrying")
+CORRECTION_WARNING = "If its value was corrected, an inbox takes the original for a new event, and does not skip it."
+
+
+@dataclass(slots=True)
+class Findings:
+    """What the user must know before a repair. All strings are sentences."""
+
+    notes: list[str] = field(default_factory=list)
+    repeats: list[str] = field(default_factory=list)
+    """Why a group would handle a record twice. Send only if the user insists."""
+    refusal: str = ""
+    """Why another repair is the right one, with the way out. Do not send."""
+
+
+async def _load_evidence(cluster: Cluster, copies: list[Copy], may_read: Callable[[str], bool]) -> Evidence:
+    """Load what is stored about some records, also the copies that were resent to their topics. Raises KafkaError."""
+    evidence = await load_evidence(cluster, copies, may_read)
+    originals = {copy.original for copy in evidence.copies if evidence.letter_states.get(copy.position) == "resent"}
+    if not originals:
+        return evidence
+    # A trace gets these copies from its search.
+    names = {original.position.topic for original in originals}
+    topics = [topic for name, topic in cluster.get_topics().items() if name in names and may_read(name)]
+    reader = CopyReader(cluster, originals)
+    await reader.read_topics(topics)
+    return await load_evidence(cluster, evidence.copies + reader.copies, may_read)
+
+
+def _describe_failed_check(error: KafkaError) -> str:
+    return f"It is not known whether this repeats an earlier repair: {error.code.name}."
+
+
+# --- any single record ----------------------------------------------------------------------------------------------
+
+
+async def check_reruns(
+    cluster: Cluster,
+    groups: Sequence[str],
+    topic: Topic,
+    partition: int,
+    record: Record,
+    *,
+    may_read: Callable[[str], bool],
+) -> dict[str, Findings]:
+    """Return for each group what the user must know before a record runs again for it. This changes nothing."""
+    copy = classify_record(topic, partition, record)
+    try:
+        evidence = await _load_evidence(cluster, [copy], may_read)
+    except KafkaError as error:
+        return {group: Findings([_describe_failed_check(error)]) for group in groups}
+    lines = build_lines(evidence, cluster.caller.sees_group)
+    outcomes = {outcome.group: outcome for line in lines for outcome in line.outcomes}
+    return {group: _judge_rerun(copy, outcomes.get(group, Outcome(group, "unknown")), evidence) for group in groups}
+
+
+def _judge_rerun(copy: Copy, outcome: Outcome, evidence: Evidence) -> Findings:
+    """Return the findings for a record that is to run again for the group of `outcome`."""
+    group = outcome.group
+    findings = Findings([f"In the group {group}, the state of {copy.position} is: {outcome.state}."])
+    if outcome.detail:
+        findings.notes.append(outcome.detail)
+    letter = outcome.dead_letter
+    if letter and evidence.letter_states[letter] == "open":
+        findings.refusal = (
+            f"It has the open dead letter {letter}, which would stay open. Fix: send that one back, with"
+            f" `redbroker dlq resend {letter.topic} {letter.partition}:{letter.offset} --only-failed-group`,"
+            " or dismiss it first."
+        )
+    elif outcome.state in UNFINISHED_STATES:
+        findings.repeats.append(f"The group {group} has not finished {copy.position}, so it would handle it twice.")
+    elif letter and evidence.letter_states[letter] == "resent":
+        findings.repeats.append(f"Its dead letter {letter} was resent before. {CORRECTION_WARNING}")
+    return findings
+
+
+# --- dead letters ---------------------------------------------------------------------------------------------------
+
+
+async def check_resend(
+    cluster: Cluster, topic: Topic, selection: Selection, *, may_read: Callable[[str], bool]
+) -> Findings:
+    """Return what the user must know before the selected dead letters are resent. This changes nothing."""
+    marks = await load_marks(cluster, topic)
+    findings = Findings()
+    unsent_letters: list[DeadLetter] = []
+    span = await resolve_span(cluster, topic, selection.positions)
+    async for dead_letter in read_dead_letters(cluster, topic, span):
+        state = marks[dead_letter.partition].get_state(dead_letter.record.offset)
+        if not selection.includes(dead_letter) or (state != "open" and not selection.again):
+            continue
+        name = f"{topic.name}:{dead_letter.partition}:{dead_letter.record.offset}"
+        if state == "resent":
+            findings.repeats.append(f"The dead letter {name} was resent before.")
+            continue
+        if state == "dismissed":
+            findings.notes.append(f"The dead letter {name} was dismissed.")
+        unsent_letters.append(dead_letter)
+        if len(unsent_letters) > CHECKED_MAX and not selection.positions:
+            break
+    if len(unsent_letters) > CHECKED_MAX:
+        findings.notes.append(f"Only {CHECKED_MAX} dead letters were checked for earlier repairs of their records.")
+    copies = [classify_record(topic, letter.partition, letter.record) for letter in unsent_letters[:CHECKED_MAX]]
+    try:
+        evidence = await _load_evidence(cluster, copies, may_read)
+    except KafkaError as error:
+        findings.notes.append(_describe_failed_check(error))
+        return findings
+    findings.repeats += _describe_repaired(copies, evidence, cluster.caller.sees_group)
+    if not selection.only_failed_group:
+        findings.notes += _describe_open_elsewhere(topic, evidence)
+    return findings
+
+
+def _describe_repaired(letters: Sequence[Copy], evidence: Evidence, sees_group: Callable[[str], bool]) -> list[str]:
+    """Return a sentence for each dead letter whose record has reached its group again in another way."""
+    lines = build_lines(evidence, sees_group)
+    outcomes = {(line.origin, outcome.group): outcome for line in lines for outcome in line.outcomes}
+    sentences = []
+    for letter in letters:
+        origin = letter.original.position
+        outcome = outcomes.get((origin, letter.group))
+        if outcome is None:
+            continue
+        if outcome.state in UNFINISHED_STATES:
+            sentences.append(f"{origin} was sent to the group {letter.group} again after it became {letter.position}.")
+        elif outcome.state == "done" or outcome.detail == HANDLED_AGAIN:
+            sentences.append(f"The group {letter.group} has handled {origin} since it became {letter.position}.")
+    return sentences
+
+
+def _describe_open_elsewhere(topic: Topic, evidence: Evidence) -> list[str]:
+    """Return a sentence for each other topic that has open dead letters of the same records."""
+    names = {position.topic for position, state in evidence.letter_states.items() if state == "open"}
+    return [
+        f"{name} has open dead letters of the same records. Dismiss those afterwards, or they can be sent twice."
+        for name in sorted(names - {topic.name})
+    ]
