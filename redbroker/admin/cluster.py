@@ -183,6 +183,9 @@ class Cluster(Protocol):
         Kafka port, and for share groups, `planned` is ignored.
         """
 
+    async def store_rename(self, old: str, new: str) -> None:
+        """Store that the group `new` continues the work of `old`. It must have got the offsets of `old` before."""
+
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
         """Pause, resume or empty a queue, or cancel or run its `job`. Return the outcome as a string.
 

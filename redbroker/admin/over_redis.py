@@ -23,6 +23,7 @@ from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.audit.changes import format_assignments, format_offsets
 from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.groups.renames import forget_ended_renames, store_rename
 from redbroker.engine.metadata.configs import PAUSED, queue_of
 from redbroker.machines.share_group import ShareGroup
 
@@ -265,12 +266,22 @@ class OverRedis(Cluster):
         return await get_application_store(self.engine).all()
 
     async def delete_groups(self, names: Sequence[str]) -> list[KafkaError | None]:
+        await self._forget_ended_renames()
         errors = await self.engine.groups.delete(names)
         for name, error in zip(names, errors, strict=True):
             await self.caller.audit_change("delete group", group=name, failure=error)
             if error is None:
                 await self._delete_configs_if_queue_is_gone(name)
+        await self._forget_ended_renames()
         return errors
+
+    async def _forget_ended_renames(self) -> None:
+        with suppress(KafkaError):  # another group may be unavailable; the next deletion tries again
+            await forget_ended_renames(self.engine)
+
+    async def store_rename(self, old: str, new: str) -> None:
+        async with self.caller.audit_block("store rename", group=old, to=new):
+            await store_rename(self.engine, old, new)
 
     async def move_offsets(
         self,

@@ -85,4 +85,5 @@ INDEX: Mapping[int, Entry] = {
     21062: Entry("call_queues", 0, 0),
     21063: Entry("lock_jobs", 0, 0),
     21064: Entry("mark_dismissed", 0, 0),
+    21065: Entry("store_rename", 0, 0),
 }

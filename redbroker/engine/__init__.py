@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.groups import Groups
     from redbroker.engine.groups.lag import Lags
     from redbroker.engine.groups.offsets import Offsets
+    from redbroker.engine.groups.renames import Rename
     from redbroker.engine.groups.share_offsets import ShareOffsets
     from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.health.status import ClusterStatus
@@ -135,6 +136,12 @@ class Engine:
         because the engine that uses the Kafka port can lack the permission.
         """
         return []
+
+    async def load_renames(self) -> list[Rename]:
+        """Return which groups were renamed."""
+        from redbroker.engine.groups.renames import load_renames
+
+        return await load_renames(self)
 
     # The parts are imported when an engine opens: importing its name stays cheap.
 

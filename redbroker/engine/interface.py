@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.group_list import ListedGroup
     from redbroker.engine.groups.offsets import Commit, Committed
     from redbroker.engine.groups.pauses import Pauses
+    from redbroker.engine.groups.renames import Rename
     from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Read, ReadResult
     from redbroker.engine.log.lost_writes import LostWrites
     from redbroker.engine.metadata.topic import Topic
@@ -203,6 +204,7 @@ class ClientEngine(Protocol):
     def transactional_writes(self) -> ClientWrites: ...
     async def is_reachable(self) -> bool: ...
     async def hidden_retries(self, topic: str, group: str) -> list[str]: ...
+    async def load_renames(self) -> list[Rename]: ...
 
 
 def require_redis(engine: ClientEngine) -> Engine:

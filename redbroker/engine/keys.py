@@ -185,6 +185,7 @@ Cluster: rb:{meta}:…
     group_creators, topic_creators, transactional_id_creators
                    hash     name -> who created it: `User:NAME`, or the address of a client without a login
     streams        hash     id of a stream application -> JSON of its topology, see streams/description.py
+    renames        hash     old name of a group -> JSON {to, offsets}, see groups/renames.py
     deadlines      zset     names of hashes with a field `ends` instead of an expiry, see health/expiry.py
     losses         zset     "<topic> <partition> <offset> <records, or `forgotten`>": a log was truncated to this
                             offset. Scored by the time, see health/losses.py
@@ -519,6 +520,7 @@ class MetaKeys:
         "outbox_marks",
         "own_rules",
         "reads",
+        "renames",
         "replicas",
         "streams",
         "taken",
@@ -559,6 +561,7 @@ class MetaKeys:
         self.changes = f"{stem}changes".encode()
         self.transactional_ids = f"{stem}transactional_ids".encode()
         self.transactional_id_creators = f"{stem}transactional_id_creators".encode()
+        self.renames = f"{stem}renames".encode()
         self.streams = f"{stem}streams".encode()
         self.tier = f"{stem}tier".encode()
         self.waste = f"{stem}waste".encode()

@@ -11,7 +11,7 @@ import anyio.lowlevel
 import orjson
 
 from redbroker.base.background import TaskSet
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.lifetime import Lifetime
 from redbroker.engine.log.lost_writes import LostWrites
 from redbroker.remote.appends import RemoteProducerIds
@@ -29,6 +29,7 @@ from redbroker.remote.transactions import RemoteTransactions
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
+    from redbroker.engine.groups.renames import Rename
     from redbroker.settings.config import Settings
 
 APIS = (
@@ -114,6 +115,18 @@ class RemoteEngine:
         except KafkaError:
             return False
         return not self.leaders.is_failing
+
+    async def load_renames(self) -> list[Rename]:
+        """Return which groups were renamed, as far as this login may know. Kafka and workers of 0.8 know none."""
+        if not self.brokers.are_workers:
+            return []
+        response = await self.brokers.ask("report", report="groups.renames", name="")
+        if response.error_code == ErrorCode.UNSUPPORTED_VERSION:
+            return []
+        if response.error_code:
+            raise KafkaError(ErrorCode(response.error_code), response.error_message or "")
+        renames: list[Rename] = orjson.loads(response.json)
+        return renames
 
     async def hidden_retries(self, topic: str, group: str) -> list[str]:
         """Return a warning for each topic with retries of this group that this login may not read.

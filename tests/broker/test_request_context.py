@@ -196,5 +196,7 @@ async def test_a_group_that_others_change_has_a_line(alice: Alice) -> None:
     removed = [{"member_id": "", "group_instance_id": "till-1"}]
     assert await alice("LeaveGroup", group_id="billing", members=removed) == "remove member billing till-1"
     assert await alice("OffsetCommit", **commit) == "move offsets billing orders:0=0"
+    await alice("OffsetCommit", **commit | {"group_id": "invoices"})
+    assert await alice("StoreRename", group_id="billing", new_group_id="invoices") == "store rename billing invoices"
     deleted = [{"name": "orders", "partitions": [{"partition_index": 0}]}]
     assert await alice("OffsetDelete", group_id="billing", topics=deleted) == "delete offsets billing orders:0"

@@ -59,7 +59,8 @@ def test_a_group_is_renamed_and_then_deleted_with_its_retry_topics(teams: Teams,
     assert run.json(f"group rename {old} {new} --yes") == {"from": old, "to": new, "offsets": offsets, "retries": 2}
     assert run.json(f"group rename {old} {new} --yes")["retries"] == 0
     assert run.out(f"consume {choose_retry_topic(topic, new, 2)}") == "two\nthree\n"
-    assert load_offsets(teams, new) == {topic: 2}
+    assert load_offsets(teams, new) == {topic: 2, choose_retry_topic(topic, new, 2): None}
+    assert run.json(f"group describe {new}")["lag"] == 3
     assert load_offsets(teams, old) == {topic: 2, old_retries: 3}
 
     assert run.json(f"group delete {old} --retry-topics --yes") == [{"deleted": old}, {"deleted_topic": old_retries}]
@@ -89,7 +90,7 @@ def test_a_group_with_its_own_offsets_gets_only_retries(teams: Teams) -> None:
     assert "has offsets of its own" in teams.redis.error("group rename first second --yes")
     assert "third has no offsets in used" in teams.redis.error("group rename first third --retries-only --yes")
     assert teams.redis.json("group rename first second --retries-only --yes")["retries"] == 2
-    assert load_offsets(teams, "second") == {"used": 3}
+    assert load_offsets(teams, "second") == {"used": 3, "used.second.retry-2": None}
 
 
 def test_the_retries_of_a_deleted_group_do_not_return_with_its_name(teams: Teams) -> None:
@@ -179,3 +180,33 @@ def test_without_one_permission_nothing_changes(teams: Teams, case: int, denied:
     assert denied in teams.user("alice").error(line.format_map(names), "--yes")
     assert list_names(teams) == names_before
     assert load_offsets(teams, names["old"])[names["old_retries"]] == 1
+
+
+@pytest.mark.parametrize("way", ["redis", "login"])
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_dead_letter_of_the_old_name_belongs_to_the_new_group(teams: Teams, way: str, is_deleted: bool) -> None:
+    run: Commands = teams.redis if way == "redis" else teams.user("alice")
+    topic = f"a.{way}-{is_deleted}"
+    old = f"{topic}-old"
+    new = f"{topic}-new"
+
+    async def fail_once() -> None:
+        app = RedBroker(teams.storage.url)
+        failures = []
+
+        @app.topic(topic, key=str, value=str, partitions=1).subscribe(group=old, dlq=f"{topic}.dlq")
+        async def fail(value: str) -> None:
+            failures.append(value)
+            raise ValueError("declined")
+
+        async with app:
+            await app.send(topic, "order", key=topic)
+            await until(lambda: failures)
+
+    asyncio.run(fail_once())
+    run.out(f"group rename {old} {new} --yes")
+    if is_deleted:
+        run.out(f"group delete {old} --retry-topics --yes")
+    run.out(f"dlq resend {topic}.dlq --all --only-failed-group --yes")
+    assert run.out(f"consume {choose_retry_topic(topic, new, 0)}").count("order") == 1
+    assert run.json(f"group describe {new}")["lag"] == 1

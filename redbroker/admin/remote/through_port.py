@@ -131,6 +131,9 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
                 if error := self.connection.parse_error(result, Permission.READ_GROUP, name):
                     raise error
 
+    async def store_rename(self, old: str, new: str) -> None:
+        raise_if_error(await self.connection.ask("store_rename", group_id=old, new_group_id=new))
+
     async def change_queue(self, queue: str, change: QueueChange, job: str = "") -> str:
         response = await self.connection.ask_once("change_queue", queue=queue, change=change, job=job)
         return str(raise_if_error(response).outcome)

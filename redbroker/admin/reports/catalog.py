@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.topics import BoundsErrorRow, BoundsRow, PartitionState, TopicConfigs, TopicReader
     from redbroker.admin.reports.transactions import AbortableTransaction, TransactionRow, TransactionSnapshot
     from redbroker.admin.reports.work import WorkRow
+    from redbroker.engine.groups.renames import Rename
 
 Result = TypeVar("Result")
 
@@ -60,6 +61,7 @@ GROUP_SNAPSHOT: Report[GroupSnapshot | None] = Report("group.snapshot")
 ALL_GROUPS_LAG: Report[list[LagRow]] = Report("groups.lag")
 ALL_GROUPS_PROGRESS: Report[Progress] = Report("groups.progress")
 """How far the groups have come with the records in the option `records`."""
+ALL_GROUPS_RENAMES: Report[list[Rename]] = Report("groups.renames")
 
 QUEUE_SNAPSHOT: Report[QueueSnapshot | None] = Report("queue")
 QUEUE_JOBS: Report[JobPage | None] = Report("queue.jobs")

@@ -34,6 +34,7 @@ from redbroker.app.handlers.keyed_executor import KeyedExecutor
 from redbroker.app.handlers.new_group import log_if_group_is_new
 from redbroker.app.handlers.ordered_executor import AHEAD_RECORDS_MAX, OrderedExecutor
 from redbroker.app.handlers.processor import RecordProcessor
+from redbroker.app.handlers.renamed_group import load_earlier_names
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import History, parse_history
 from redbroker.app.sending.result_buffer import ResultBuffer
@@ -329,6 +330,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
         CURRENT_WAITS.set(self._schema_waits)
         await log_if_group_is_new(
             self._connection.engine, self.subscription.topic.name, self.consumer.config, self._clock.now_ms()
+        )
+        self.subscription.earlier_groups = await load_earlier_names(
+            self._connection.engine, self.subscription.topic.name, self.subscription.group
         )
         await super().run()
 

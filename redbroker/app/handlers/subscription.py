@@ -75,6 +75,8 @@ class Subscription:
     ) -> None:
         self.topic = topic
         self.group = group
+        self.earlier_groups: list[str] = []
+        """The names of the group before its renames, for inboxes. The runner loads them at its start."""
         self.handler = handler
         self.options = options
         self.settings = settings

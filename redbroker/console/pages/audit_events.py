@@ -68,6 +68,7 @@ SENTENCES_BY_CHANGE = {
     "resume queue": ["resumed the queue {queue}"],
     "move offsets": ["moved offsets of the group {group}"],
     "delete offsets": ["deleted offsets of the group {group}"],
+    "store rename": ["stored the new name of the group {group}"],
     "rename group": ["renamed the group {group}"],
     "delete group": ["deleted the group {group}"],
     "remove member": ["removed the member {member} from the group {group}"],

@@ -10,6 +10,7 @@ from starlette.routing import Route
 
 from redbroker.admin.folding import find_own_retry_topics, fold_lag_rows
 from redbroker.admin.groups import build_not_found_error
+from redbroker.admin.renames import describe_rename, load_visible_renames
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.groups import is_application, load_snapshot
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
@@ -141,6 +142,8 @@ async def show_group(request: Request) -> Response:
     snapshot = await load_snapshot(console.engine, ReportRequest(name, sees_topic=user.sees_topic))
     if snapshot is None:
         raise await build_not_found_error(get_cluster(request), name)
+    renames = await load_visible_renames(get_cluster(request))
+    related_names = {(rename["old"], rename["new"]) for rename in renames if name in (rename["old"], rename["new"])}
     shows_retries = request.query_params.get("retries") == "1"
     topics = sorted({row["topic"] for row in snapshot["partitions"]})
     retry_topics = set(find_own_retry_topics(name, topics))
@@ -161,6 +164,7 @@ async def show_group(request: Request) -> Response:
         "groups/group.html",
         group=snapshot,
         members=members,
+        rename_notes=[describe_rename(old, new) for old, new in sorted(related_names)],
         # It is unknown which members without a label share a process.
         process_count=len(processes) if all(process.name for process in processes) else None,
         members_by_id={member["member"]: member for member in snapshot["members"]},

@@ -14,6 +14,7 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin.folding import find_retry_topics, fold_lag_rows, list_readers
+from redbroker.admin.renames import load_visible_renames
 from redbroker.admin.services import list_services
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
@@ -69,14 +70,17 @@ async def show_overview(request: Request) -> Response:
     engine = console.engine
     history = console.history
     sees_cluster = user.sees_cluster
-    masters, shards, missing_workers, losses, _ = await asyncio.gather(
+    masters, shards, missing_workers, losses, renamed_readers, _ = await asyncio.gather(
         read_masters(engine),
         read_voters(engine),
         refresh_workers(console),
         read_losses(engine, user),
+        read_renamed_readers(request),
         history.refresh(),
     )
     lag_rows = [row for row in history.lag_rows if user.sees_lag(row)]
+    has_hidden_lag = any(user.sees_group(row["group"]) and not user.sees_lag(row) for row in history.lag_rows)
+    lag_rows = [row for row in lag_rows if (row["group"], row["topic"]) not in renamed_readers]
     cluster_problems = find_cluster_problems(
         masters,
         assess_voters(shards, expected=engine.storage.quorum is not None),
@@ -126,6 +130,7 @@ async def show_overview(request: Request) -> Response:
         any_topic=not sees_cluster or bool(engine.topics.all()),
         rate=sum(row["rate"] or 0 for row in all_topics),
         group_count=len({row["group"] for row in lag_rows}),
+        has_hidden_lag=has_hidden_lag,
         services=list_services(labels_by_group),
         services_max=SERVICES_MAX,
         unnamed_count=sum(labels.count(None) for labels in labels_by_group.values()),
@@ -161,6 +166,15 @@ async def read_losses(engine: Engine, user: ConsoleUser) -> list[Loss] | None:
             losses = await engine.log.losses.read()
             return [loss for loss in losses if user.sees_topic(loss.topic)]
     return None
+
+
+async def read_renamed_readers(request: Request) -> set[tuple[str, str]]:
+    """Return the (group, topic) whose lag does not matter, because the group reads the topic under a new name."""
+    with contextlib.suppress(KafkaError, TimeoutError):
+        async with timeout(WAIT_S):
+            renames = await load_visible_renames(get_cluster(request))
+            return {(rename["old"], rename["topic"]) for rename in renames}
+    return set()
 
 
 def list_busiest_topics(console: Console, user: ConsoleUser) -> list[dict[str, Any]]:

@@ -329,7 +329,7 @@ def find_dead_letter_problems(waiting_counts: Mapping[str, int] | None) -> Itera
             sentence="The dead letters could not be read",
             effect="There may be new ones.",
         )
-    for name, count in (waiting_counts or {}).items():
+    for name, count in sorted((waiting_counts or {}).items(), key=lambda item: -item[1]):
         effect = f"Apps could not process {format_count(count, 'message')}. See why, and resend or dismiss them."
         yield Problem("warn", "dead_letters", name=name, sentence=f"New dead letters in {name}", effect=effect)
 

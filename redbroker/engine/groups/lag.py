@@ -6,6 +6,7 @@ and aborted records, which consumers never receive. So a group that has read eve
 here.
 
 A group reads every partition of a topic if it has committed in the topic, or if a member has a partition of it.
+A group without members also reads its retry topics: records can be sent there while its service is stopped.
 
 A share group has no committed offsets. Its lag is the number of records before the high watermark that it has not
 finished, and of delayed records that are due. If it has not begun to read a partition, it will begin as
@@ -15,10 +16,11 @@ finished, and of delayed records that are due. If it has not begun to read a par
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Container, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_topic
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.groups.group_types import find_partition_owners
 from redbroker.engine.groups.offsets import NO_COMMIT, Committed, parse_partition_field
@@ -35,6 +37,9 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.shares.shares import SharePartition, Shares, ShareState
+
+RETRY_TOPICS_MAX = 20
+"""A group has one for reruns, and one after each attempt but the last."""
 
 
 class Backlog(NamedTuple):
@@ -254,6 +259,8 @@ class Lags:
             owners = find_partition_owners(group) if group else {}
             assigned = [parse_partition_field(field.encode()) for field in owners]
             topic_names = {partition.topic for partition in (*committed, *assigned)}
+            if group and not group.members:
+                topic_names.update(_list_retry_topics(topic_names, name, self._topics.all()))
 
         group_lag = GroupLag(group, partitions={})
         readings = []
@@ -288,6 +295,15 @@ class Lags:
         backlog = Backlog.from_share_state(state, end)
         lag = backlog.waiting + backlog.running + backlog.retrying
         return Lag(committed, end, records=lag, offsets=lag, backlog=backlog)
+
+
+def _list_retry_topics(topics: Collection[str], group: str, existing: Container[str]) -> list[str]:
+    """Return the retry topics of a group for these topics, without the ambiguous names of earlier versions."""
+    names = []
+    for topic in topics:
+        for first_name in (choose_retry_topic(topic, group, 0), format_group_retry_topic(topic, group, 0)):
+            names += [first_name.removesuffix("0") + str(attempt) for attempt in range(RETRY_TOPICS_MAX)]
+    return [name for name in names if name in existing]
 
 
 def find_first_unread_offset(committed: Committed, log: Bounds) -> int:

@@ -1,4 +1,4 @@
-"""Carries out a rename: copies the offsets of a group, and moves its waiting retries to the new name.
+"""Carries out a rename: copies the offsets of a group, stores the rename, and moves the waiting retries.
 
 A retry is moved in two steps. Its copy is appended to the new group's retry topic, and then the old group commits the
 offset after it. Each copy names the position that it came from. So after a kill between these steps, the next run finds
@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.groups import load_offsets
 from redbroker.admin.lookups import find_topic
+from redbroker.admin.reports import catalog
 from redbroker.admin.topics import create_topic
 from redbroker.app.retries import HEADER_PREFIX
 from redbroker.app.topics.creation import READABLE_BYTES
@@ -48,10 +49,12 @@ async def rename_group(
     """
     deadline_s = asyncio.get_running_loop().time() + seconds_max
     moved_count = 0
+    await cluster.load_report(catalog.ALL_GROUPS_RENAMES)  # a worker that cannot store the rename refuses here
     async with cluster.caller.audit_block("rename group", group=plan.old, to=plan.new):
         # The offsets come first: if the service starts after an interrupted rename, it must not begin at the start.
         if plan.offsets:
             await cluster.move_offsets(plan.new, plan.offsets, planned=dict.fromkeys(plan.offsets), share=False)
+            await cluster.store_rename(plan.old, plan.new)
         for move in plan.moves:
             sender = create_sender(await find_topic(cluster, move.name))
             target = await _ensure_target(cluster, sender.topic, move)

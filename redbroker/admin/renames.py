@@ -1,0 +1,33 @@
+"""The stored renames of groups, as a caller may know them."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from redbroker.admin.reports import catalog
+from redbroker.base.errors import ErrorCode, KafkaError
+
+if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
+    from redbroker.engine.groups.renames import Rename
+
+
+async def load_visible_renames(cluster: Cluster) -> list[Rename]:
+    """Return the renames of the groups that the caller sees. `new` is empty if the caller does not see that group."""
+    try:
+        renames = await cluster.load_report(catalog.ALL_GROUPS_RENAMES)
+    except KafkaError as error:
+        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
+            raise
+        return []  # workers of 0.8 know no renames
+    caller = cluster.caller
+    return [
+        {**rename, "new": rename["new"] if caller.sees_group(rename["new"]) else ""}
+        for rename in renames
+        if caller.sees_group(rename["old"]) and caller.sees_topic(rename["topic"])
+    ]
+
+
+def describe_rename(old: str, new: str) -> str:
+    """Return a sentence about a rename. `new` is empty if it is hidden."""
+    return f"The group {old} was renamed to {new or 'a group that you may not see'}."

@@ -1,0 +1,80 @@
+"""Inboxes, repairs and traces follow a rename, until the old name runs again."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from redbroker import Connection, RedBroker
+from redbroker.admin.groups import delete_groups
+from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.reports import ReportRequest
+from redbroker.admin.reports.renames import load_all_renames
+from redbroker.base.errors import KafkaError
+from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.interface import require_redis
+from tests.operations.renaming.test_moving import rename
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.virtual_time
+
+
+async def create_group(connection: Connection, name: str) -> OverRedis:
+    await connection.engine.topics.ensure("orders", 1)
+    await connection.engine.offsets.commit(name, [Commit("orders", 0, 0)])
+    return OverRedis(require_redis(connection.engine))
+
+
+async def load_new_names(connection: Connection) -> dict[str, str]:
+    return {row["old"]: row["new"] for row in await connection.engine.load_renames()}
+
+
+async def test_renames_lead_to_the_newest_name_while_that_group_exists(valkey: Server) -> None:
+    async with Connection(valkey.url) as connection:
+        cluster = await create_group(connection, "a")
+        await rename(connection, "a", "b")
+        await rename(connection, "b", "c")
+        await delete_groups(cluster, ["a", "b"])
+        assert await load_new_names(connection) == {"a": "c", "b": "c"}
+        await rename(connection, "c", "a")
+        assert await load_new_names(connection) == {"b": "a", "c": "a"}
+        await delete_groups(cluster, ["a"])
+        await create_group(connection, "a")
+        assert await load_new_names(connection) == {}
+
+
+async def test_a_service_with_the_old_name_is_warned_and_ends_the_rename(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", value=str, partitions=1)
+    handled = []
+
+    @orders.subscribe(group="old")
+    async def handle(value: str) -> None:
+        handled.append(value)
+
+    async with Connection(valkey.url) as connection:
+        cluster = await create_group(connection, "old")
+        await rename(connection, "old", "new")
+        async with app:
+            await orders.send("x")
+            await until(lambda: handled)
+            await asyncio.sleep(1)
+        assert "Group 'old' was renamed to 'new'" in caplog.text
+        assert await load_new_names(connection) == {}
+        await delete_groups(cluster, ["old"])
+        assert await load_new_names(connection) == {}
+
+
+async def test_a_rename_needs_the_offsets_and_shows_no_hidden_group(valkey: Server) -> None:
+    async with Connection(valkey.url) as connection:
+        cluster = await create_group(connection, "old")
+        with pytest.raises(KafkaError, match="lacks the offsets"):
+            await cluster.store_rename("old", "new")
+        await rename(connection, "old", "new")
+        request = ReportRequest(sees_group=lambda name: name == "old", allows=lambda *_: False)
+        assert await load_all_renames(cluster.engine, request) == [{"old": "old", "new": "", "topic": "orders"}]
+        assert await load_all_renames(cluster.engine, request._replace(sees_group=lambda _: False)) == []
