@@ -61,7 +61,7 @@ def dismiss(
         topic = await find_topic(cluster, name)
         for permission in (Permission.READ_TOPIC, Permission.WRITE_TOPIC):
             await cluster.require_permission(permission, name)
-        await require_dead_letters(cluster, topic, chosen_positions)
+        await require_dead_letters(cluster, topic, chosen_positions, includes_others=True)
         span = await resolve_span(cluster, topic, chosen_positions)
         return span, await dismissing.preview_dismissal(cluster, topic, span, is_selected)
 

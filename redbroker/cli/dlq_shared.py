@@ -54,13 +54,16 @@ def report_findings(findings: Findings, *, allows_repeats: bool) -> None:
         print_note(escape_controls(repeat))
 
 
-async def require_dead_letters(cluster: Cluster, topic: Topic, positions: Collection[tuple[int, int]]) -> None:
-    """Raise `UsageError` unless there is a dead letter at each (partition, offset)."""
+async def require_dead_letters(
+    cluster: Cluster, topic: Topic, positions: Collection[tuple[int, int]], *, includes_others: bool = False
+) -> None:
+    """Raise `UsageError` unless each (partition, offset) has a dead letter; with `includes_others`, any record."""
     from redbroker.operations.dead_letters.letters import read_dead_letters, resolve_span
 
     missing = set(positions)
     if existing := [(partition, offset) for partition, offset in positions if partition < topic.partitions]:
-        async for dead_letter in read_dead_letters(cluster, topic, await resolve_span(cluster, topic, existing)):
+        span = await resolve_span(cluster, topic, existing)
+        async for dead_letter in read_dead_letters(cluster, topic, span, includes_others=includes_others):
             missing.discard((dead_letter.partition, dead_letter.record.offset))
     if missing:
         listed = ", ".join(f"{partition}:{offset}" for partition, offset in sorted(missing))

@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING
 from redbroker.admin.over_redis import OverRedis
 from redbroker.base.errors import KafkaError
 from redbroker.console.context import get_console, get_user
+from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from starlette.requests import Request
-
-    from redbroker.security.permissions import Permission
 
 
 class PreviewCluster(OverRedis):
@@ -20,6 +19,10 @@ class PreviewCluster(OverRedis):
     def __init__(self, request: Request) -> None:
         self._user = get_user(request)
         super().__init__(get_console(request).engine, self._user)
+
+    def may_read(self, topic_name: str) -> bool:
+        """Return whether the user may read a topic."""
+        return self._user.allows(Permission.READ_TOPIC, topic_name)
 
     async def require_permission(
         self, permission: Permission, name: str, *, or_on_cluster: Permission | None = None

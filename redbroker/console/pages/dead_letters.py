@@ -13,6 +13,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_console, get_user, load_topic
 from redbroker.console.pages.message import HEADERS_MAX
+from redbroker.console.pages.trace import build_key_trace_url
 from redbroker.console.previewing import PreviewCluster
 from redbroker.console.rendering import render_page
 from redbroker.console.values import TEXT_CHARS, display_bytes, indent_json
@@ -26,6 +27,7 @@ from redbroker.operations.dead_letters.letters import (
     read_recent,
     resolve_span,
 )
+from redbroker.operations.dead_letters.repeats import Findings, check_resend
 from redbroker.operations.dead_letters.reruns import find_route
 from redbroker.operations.dead_letters.resending import Selection
 from redbroker.operations.dead_letters.retries import find_waiting_retries
@@ -141,7 +143,8 @@ async def show_dead_letters(request: Request) -> Response:
     rows = []
     for dead_letter in listed:
         value = display_bytes(console.decode_for_row(dead_letter.record, "value"))
-        rows.append({"dead_letter": dead_letter, "value": value, "state": get_state(dead_letter)})
+        key = display_bytes(console.decode_for_row(dead_letter.record, "key"))
+        rows.append({"dead_letter": dead_letter, "key": key, "value": value, "state": get_state(dead_letter)})
     return render_page(
         request,
         "dead_letters/topic_dead_letters.html",
@@ -206,7 +209,15 @@ async def render_dead_letter(
     state = marks[partition].get_state(offset)
     origin = dead_letter.history
     may_change = state == "open" and user.may_change(Permission.READ_TOPIC, topic.name)
-    route = await find_route(PreviewCluster(request), origin.group, origin.topic) if may_change else None
+    route = None
+    findings = Findings()
+    if may_change:
+        cluster = PreviewCluster(request)
+        route = await find_route(cluster, origin.group, origin.topic)
+        selection = Selection(frozenset([(partition, offset)]))
+        findings = await check_resend(cluster, topic, selection, may_read=cluster.may_read)
+    registry_problem = await console.load_schemas([dead_letter.record])
+    key = console.decode_for_display(dead_letter.record, "key")
     return render_page(
         request,
         "dead_letters/dead_letter.html",
@@ -216,8 +227,10 @@ async def render_dead_letter(
         state=state,
         route=route,
         may_dismiss=user.may_change(Permission.WRITE_TOPIC, topic.name),
-        registry_problem=await console.load_schemas([dead_letter.record]),
-        key=console.decode_for_display(dead_letter.record, "key"),
+        findings=findings,
+        registry_problem=registry_problem,
+        key=key,
+        trace_url=build_key_trace_url(key),
         value=console.decode_for_display(dead_letter.record, "value"),
         fault=fault,
         editable=typed if fault else _format_for_editing(dead_letter.record.value),

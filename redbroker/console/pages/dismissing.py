@@ -44,13 +44,16 @@ async def show_dismiss_preview(request: Request) -> Response:
     dead_letters, is_complete = await read_open_dead_letters(console, topic, ends, cause)
     causes = Counter(generalize_cause(dead_letter.get_failure_header("cause")) for dead_letter in dead_letters)
     counts = await count_by_state(console.cluster, topic)
+    other_count = sum(count for _, count in causes.most_common()[CAUSES_MAX:])
+    if is_complete and not cause:  # records without failure headers are open, too
+        other_count += max(0, counts["open"] - len(dead_letters))
     return render_page(
         request,
         "dead_letters/dismiss.html",
         topic=topic,
         cause=cause,
         causes=causes.most_common(CAUSES_MAX),
-        other_count=sum(count for _, count in causes.most_common()[CAUSES_MAX:]),
+        other_count=other_count,
         open_count=counts["open"],
         complete=is_complete,
         next=format_offsets(starts),

@@ -13,9 +13,11 @@ from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user, is_from_console, load_topic
 from redbroker.console.forms import read_form
 from redbroker.console.pages.message import get_partition_and_offset, read_message
+from redbroker.console.pages.trace import build_key_trace_url
 from redbroker.console.previewing import PreviewCluster
 from redbroker.console.rendering import render_page
 from redbroker.console.summary import summarize_topic
+from redbroker.operations.dead_letters.repeats import check_reruns
 from redbroker.operations.dead_letters.reruns import INBOX_NOTE, find_route, plan_rerun, rerun
 
 if TYPE_CHECKING:
@@ -48,6 +50,14 @@ async def show_rerun_preview(request: Request) -> Response:
         if route.topic == route.source:
             route = route._replace(refusal="this is a job. To run a failed job again, resend its dead letter")
         group_routes.append(route)
+    record = message_or_reason.record
+    is_sent = bool(chosen_group) and "sent" in request.query_params and is_from_console(request)
+    reachable_groups = [route.group for route in group_routes if not route.refusal]
+    findings = {}
+    if reachable_groups and not is_sent:
+        findings = await check_reruns(cluster, reachable_groups, topic, partition, record, may_read=cluster.may_read)
+    registry_problem = await console.load_schemas([record])
+    key = console.decode_for_display(record, "key")
     return render_page(
         request,
         "messages/rerun.html",
@@ -57,7 +67,12 @@ async def show_rerun_preview(request: Request) -> Response:
         routes=group_routes,
         group_count=len(groups),
         inbox_note=INBOX_NOTE,
-        sent=bool(chosen_group) and "sent" in request.query_params and is_from_console(request),
+        findings=findings,
+        registry_problem=registry_problem,
+        key=key,
+        value=console.decode_for_display(record, "value"),
+        trace_url=build_key_trace_url(key),
+        sent=is_sent,
     )
 
 
@@ -67,7 +82,14 @@ async def rerun_message(request: Request) -> Response:
     partition, offset = get_partition_and_offset(request)
     form = await read_form(request)
     cluster = get_cluster(request)
-    plan = await plan_rerun(cluster, form.get("group", ""), topic, partition, offset)
+    group = form.get("group", "")
+    plan = await plan_rerun(cluster, group, topic, partition, offset)
+    viewer = PreviewCluster(request)
+    findings = await check_reruns(viewer, [group], topic, partition, plan.record, may_read=viewer.may_read)
+    if findings[group].refusal:
+        raise UsageError(f"Nothing was sent. {findings[group].refusal}")
+    if findings[group].repeats and "force" not in form:
+        raise UsageError(f"Nothing was sent. {findings[group].repeats[0]} Fix: to send it anyway, open the page again.")
     await rerun(cluster, get_console(request).connection, plan)
     query = urlencode({"group": plan.route.group, "sent": "1"})
     return RedirectResponse(f"/topics/{topic.name}/rerun/{partition}/{offset}?{query}", 303)

@@ -25,12 +25,14 @@ from redbroker.console.pages.dead_letters import (
     render_dead_letter,
 )
 from redbroker.console.pages.produce import parse_bytes
+from redbroker.console.pages.trace import build_key_trace_url
 from redbroker.console.previewing import PreviewCluster
 from redbroker.console.rendering import render_page
 from redbroker.engine.metadata.configs import default_dlq_name
 from redbroker.operations.dead_letters import reruns
 from redbroker.operations.dead_letters.lease import BusyError
-from redbroker.operations.dead_letters.letters import DeadLetter, Span, count_by_state, resolve_span
+from redbroker.operations.dead_letters.letters import DeadLetter, Span, count_by_state, read_dead_letters, resolve_span
+from redbroker.operations.dead_letters.repeats import check_resend
 from redbroker.operations.dead_letters.resending import Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.dead_letters.targets import explain_not_shown, explain_outside_queue, list_redrive_targets
@@ -69,9 +71,12 @@ async def show_resend_preview(request: Request) -> Response:
         if not route.refusal:
             group_targets[route.topic] += count
     counts = await count_by_state(console.cluster, topic)
+    cluster = PreviewCluster(request)
+    findings = await check_resend(cluster, topic, Selection(cause=cause), may_read=cluster.may_read)
     return render_page(
         request,
         "dead_letters/resend.html",
+        findings=findings,
         topic=topic,
         cause=cause,
         targets=accepted,
@@ -108,12 +113,14 @@ async def resend_dead_letters(request: Request) -> Response:
     next, ends               select all dead letters between these offsets instead
     cause                    limits the selection to this kind of cause
     only_failed_group        sends each one to only its group, and not to its topic
+    force                    does so also if that group then handles a message twice
     shown                    limits the targets to those that the preview has counted
     value                    replaces the value of a single dead letter
     value_as                 `json` validates that value, because an app without a dead-letter topic stops at a value
                              that it cannot read
     first                    the offsets at which the first request began, for the progress bar
     sent, left               how many the earlier requests have sent (by topic) and skipped (by reason)
+    groups                   how many they have sent to only one group (by group)
     merged, notes            how many further dead letters their records have repaired, and what the user must know
     """
     console = get_console(request)
@@ -132,6 +139,7 @@ async def resend_dead_letters(request: Request) -> Response:
     starts, ends = await resolve_remaining_span(console, topic, form, selected_offsets)
     sent_by_topic = parse_counts(form.get("sent", ""))
     skipped_by_reason = parse_counts(form.get("left", ""))
+    sent_by_group = parse_counts(form.get("groups", ""))
     merged = parse_counts(form.get("merged", ""))
     notes = parse_counts(form.get("notes", ""))
     shown_targets = parse_counts(form.get("shown", ""))
@@ -151,6 +159,8 @@ async def resend_dead_letters(request: Request) -> Response:
         corrected=corrected,
         only_failed_group="only_failed_group" in form,
     )
+    if "first" not in form:
+        notes.update(await _check_selection(request, topic, selection, is_forced="force" in form))
     busy_reason = ""
     next_offsets = dict(starts)
     try:
@@ -159,7 +169,11 @@ async def resend_dead_letters(request: Request) -> Response:
     except BusyError as error:
         busy_reason = str(error)
     else:
-        sent_by_topic = sent_by_topic + outcome.sent
+        for target, count in outcome.sent.items():
+            if target in outcome.groups:
+                sent_by_group[outcome.groups[target]] += count
+            else:
+                sent_by_topic[target] += count
         skipped_by_reason = skipped_by_reason + outcome.skipped
         merged["letters"] += outcome.merged_count
         notes |= Counter(outcome.notes)
@@ -176,6 +190,7 @@ async def resend_dead_letters(request: Request) -> Response:
         "ends": format_offsets(ends),
         "cause": selection.cause,
         "sent": orjson.dumps(sent_by_topic).decode(),
+        "groups": orjson.dumps(sent_by_group).decode(),
         "left": orjson.dumps(skipped_by_reason).decode(),
         "merged": orjson.dumps(merged).decode(),
         "notes": orjson.dumps(notes).decode(),
@@ -191,12 +206,34 @@ async def resend_dead_letters(request: Request) -> Response:
         left=skipped_by_reason,
         merged_count=merged.total(),
         notes=sorted(notes),
-        only_failed_group=selection.only_failed_group,
+        sent_by_group=sent_by_group,
+        trace_url=await _find_trace_url(console, topic, selected_offsets),
         selected_offsets=sorted(selected_offsets),
         total=sum(ends.values()) - sum(first_offsets.values()),
         reached=sum(next_offsets.values()) - sum(first_offsets.values()),
         state=next_form,
     )
+
+
+async def _check_selection(request: Request, topic: Topic, selection: Selection, *, is_forced: bool) -> list[str]:
+    """Return what the result must say. Raise `UsageError` if a repair for one group would repeat work unasked."""
+    cluster = PreviewCluster(request)
+    findings = await check_resend(cluster, topic, selection, may_read=cluster.may_read)
+    if findings.repeats and selection.only_failed_group and not is_forced:
+        raise UsageError(f"Nothing was sent. {findings.repeats[0]} Fix: dismiss that dead letter, or use its own page.")
+    return findings.notes + findings.repeats
+
+
+async def _find_trace_url(console: Console, topic: Topic, positions: set[tuple[int, int]]) -> str:
+    """Return the URL of the trace of the key of a single selected dead letter, or an empty string."""
+    if len(positions) != 1:
+        return ""
+    span = await resolve_span(console.cluster, topic, positions)
+    url = ""
+    async for dead_letter in read_dead_letters(console.cluster, topic, span):
+        await console.load_schemas([dead_letter.record])
+        url = build_key_trace_url(console.decode_for_display(dead_letter.record, "key"))
+    return url
 
 
 def parse_selected_positions(form: Mapping[str, str], topic: Topic) -> set[tuple[int, int]]:

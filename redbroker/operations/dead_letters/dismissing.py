@@ -59,7 +59,7 @@ async def preview_dismissal(
     starts, ends = span
     marks = await load_marks(cluster, topic)
     preview = DismissPreview()
-    async for dead_letter in read_dead_letters(cluster, topic, (dict(starts), dict(ends))):
+    async for dead_letter in read_dead_letters(cluster, topic, (dict(starts), dict(ends)), includes_others=True):
         is_open = marks[dead_letter.partition].get_state(dead_letter.record.offset) == "open"
         if is_selected(dead_letter) and is_open:
             preview.count += 1
@@ -95,7 +95,7 @@ async def dismiss(
 
         marks = await load_marks(cluster, topic)
         examined_count = 0
-        async for dead_letter in read_dead_letters(cluster, topic, (dict(starts), dict(ends))):
+        async for dead_letter in read_dead_letters(cluster, topic, (dict(starts), dict(ends)), includes_others=True):
             if now_s() > deadline_s and examined_count >= CHUNK_SIZE:
                 break
             examined_count += 1

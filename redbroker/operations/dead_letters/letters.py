@@ -167,8 +167,12 @@ async def resolve_span(cluster: Cluster, topic: Topic, positions: Collection[tup
     return starts, ends
 
 
-async def read_dead_letters(cluster: Cluster, topic: Topic, span: Span) -> AsyncIterator[DeadLetter]:
+async def read_dead_letters(
+    cluster: Cluster, topic: Topic, span: Span, *, includes_others: bool = False
+) -> AsyncIterator[DeadLetter]:
     """Yield the dead letters between the start and end offsets in `span`. Those of one partition are in order.
+
+    With `includes_others`, also yield the records without the headers of a last failure, which count as open, too.
 
     Reading changes the two dicts in `span`, so pass copies if you need them afterwards.
     """
@@ -179,6 +183,9 @@ async def read_dead_letters(cluster: Cluster, topic: Topic, span: Span) -> Async
             for record in reader.decode_records(batch):  # decodes one batch at a time: callers may stop early
                 if dead_letter := parse_dead_letter(topic, batch.partition, record):
                     yield dead_letter
+                elif includes_others:
+                    history = parse_history(ConsumerRecord(topic.name, batch.partition, *record))
+                    yield DeadLetter(batch.partition, record, history)
 
 
 async def load_marks(cluster: Cluster, topic: Topic) -> list[Marks]:

@@ -14,7 +14,7 @@ from redbroker.operations.dead_letters.letters import DeadLetter, load_marks, re
 from redbroker.operations.trace.copies import classify_record
 from redbroker.operations.trace.copy_reader import CopyReader
 from redbroker.operations.trace.evidence import Evidence, load_evidence
-from redbroker.operations.trace.lines import Outcome
+from redbroker.operations.trace.lines import Outcome, RecordPosition
 from redbroker.operations.trace.outcomes import HANDLED_AGAIN
 from redbroker.operations.trace.timeline import build_lines
 
@@ -38,8 +38,20 @@ class Findings:
     notes: list[str] = field(default_factory=list)
     repeats: list[str] = field(default_factory=list)
     """Why a group would handle a record twice. Send only if the user insists."""
-    refusal: str = ""
-    """Why another repair is the right one, with the way out. Do not send."""
+    open_letter: RecordPosition | None = None
+    """An open dead letter of a record that is to run again."""
+
+    @property
+    def refusal(self) -> str:
+        """Why another repair is the right one, with the way out, or nothing. Insisting does not help."""
+        letter = self.open_letter
+        if letter is None:
+            return ""
+        return (
+            f"It has the open dead letter {letter}, which would stay open. Fix: send that one back, with"
+            f" `redbroker dlq resend {letter.topic} {letter.partition}:{letter.offset} --only-failed-group`,"
+            " or dismiss it first."
+        )
 
 
 async def _load_evidence(cluster: Cluster, copies: list[Copy], may_read: Callable[[str], bool]) -> Evidence:
@@ -91,11 +103,7 @@ def _judge_rerun(copy: Copy, outcome: Outcome, evidence: Evidence) -> Findings:
         findings.notes.append(outcome.detail)
     letter = outcome.dead_letter
     if letter and evidence.letter_states[letter] == "open":
-        findings.refusal = (
-            f"It has the open dead letter {letter}, which would stay open. Fix: send that one back, with"
-            f" `redbroker dlq resend {letter.topic} {letter.partition}:{letter.offset} --only-failed-group`,"
-            " or dismiss it first."
-        )
+        findings.open_letter = letter
     elif outcome.state in UNFINISHED_STATES:
         findings.repeats.append(f"The group {group} has not finished {copy.position}, so it would handle it twice.")
     elif letter and evidence.letter_states[letter] == "resent":
@@ -162,6 +170,6 @@ def _describe_open_elsewhere(topic: Topic, evidence: Evidence) -> list[str]:
     """Return a sentence for each other topic that has open dead letters of the same records."""
     names = {position.topic for position, state in evidence.letter_states.items() if state == "open"}
     return [
-        f"{name} has open dead letters of the same records. Dismiss those afterwards, or they can be sent twice."
+        f"{name} has open dead letters of the same records. After a resend to all groups, dismiss those."
         for name in sorted(names - {topic.name})
     ]

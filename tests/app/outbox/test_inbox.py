@@ -223,6 +223,31 @@ async def test_a_resent_record_is_its_original_until_it_is_corrected(
     assert first_attempts == [[("trace", b"abc")]] * 5
 
 
+async def test_skipping_a_dead_letter_that_was_sent_back_to_its_group_is_a_warning(
+    engine: sa.Engine, valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = RedBroker(valkey.unix_url)
+    inbox = app.inbox(engine)
+    orders = app.topic("orders", value=str, partitions=1)
+    answers = []
+    dead_letters = []
+
+    @orders.subscribe(group="billing", dlq="dead")
+    async def fail_after_commit(value: str, ctx: Context) -> None:
+        with engine.begin() as db:
+            answers.append(inbox.is_new(db, ctx))
+        raise ValueError
+
+    app.topic("dead", partitions=1).subscribe(group="monitor")(lambda value: dead_letters.append(value))
+    async with app:
+        await orders.send("first")
+        await until(lambda: len(dead_letters) == 1)
+        await resend(valkey, "dead", "--all", "--only-failed-group")
+        await until(lambda: len(dead_letters) == 2)
+    assert answers == [True, False]
+    assert count_warnings(caplog, "a retry or a resent dead letter") == 1
+
+
 async def test_a_resent_job_is_its_original(engine: sa.Engine, valkey: Server) -> None:
     app = RedBroker(valkey.unix_url)
     inbox = app.inbox(engine)

@@ -10,6 +10,7 @@ import pytest
 from redbroker import Connection, RedBroker
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import catalog
+from redbroker.operations.dead_letters.reruns import plan_rerun, rerun
 from redbroker.security.acls import Operation, ResourceType
 from tests.console.text_browser import Page, TextBrowser
 from tests.support.console import Site, allow, as_alice
@@ -48,7 +49,7 @@ class Shop:
 
             async with app:
                 if order:
-                    await orders.send(order)
+                    await orders.send(order, key=b"ann")
                 await until(is_idle)
 
         self._site.run(run)
@@ -109,6 +110,48 @@ def test_a_message_runs_again_for_one_group_and_a_reload_repeats_nothing(site: S
     unknown_group = site.get("/topics/orders/rerun/0/0?group=<b>").text
     assert "there is no group &lt;b&gt;" in unknown_group
     assert "<b>" not in unknown_group
+
+
+def test_a_rerun_shows_the_state_and_repeats_no_repair_unasked(site: Site) -> None:
+    shop = Shop(site)
+    path = "/topics/orders/rerun/0/0"
+    browser = TextBrowser(site, f"{path}?group=billing")
+    assert "the state of orders:0:0 is: dead" in browser.text
+    assert all(part in browser.text for part in ("ann", "first"))
+    assert "Run again for billing" not in browser.text
+    browser.follow("Repair…")
+    browser.submit("Send back to only billing")
+    assert "1 dead letter sent to the group billing" in browser.text
+    browser.follow("Trace this key")
+    assert browser.path == "/trace"
+    assert shop.count_calls() == [2, 1, 1]
+
+    browser.open(f"{path}?group=billing")
+    assert "was resent before" in browser.text
+    browser.submit("Run again for billing")
+    assert "Nothing was sent" in browser.text
+    browser.open(f"{path}?group=billing")
+    browser.submit("Run again for billing", force="1")
+    assert shop.count_calls() == [3, 1, 1]
+
+
+def test_a_dead_letter_whose_record_is_on_its_way_is_sent_only_on_purpose(site: Site) -> None:
+    shop = Shop(site)
+
+    async def send_again(connection: Connection) -> None:
+        cluster = OverRedis(connection.engine)
+        await cluster.reload_topics()
+        await rerun(cluster, connection, await plan_rerun(cluster, "billing", cluster.get_topics()["orders"], 0, 0))
+
+    site.run(send_again)
+    [path] = [f"{PAGE}/0/{offset}" for offset in (0, 1) if "billing is broken" in site.text(f"{PAGE}/0/{offset}")]
+    for page, button in ((f"{PAGE}/resend", TO_GROUP), (path, "Send back to only billing")):
+        browser = TextBrowser(site, page)
+        assert "was sent to the group billing again" in browser.text
+        browser.submit(button)
+        assert "Nothing was sent" in browser.text
+    TextBrowser(site, path).submit("Send back to only billing", force="1")
+    assert shop.count_calls() == [3, 1, 1]
 
 
 def test_a_reader_learns_of_no_group_and_sends_nothing(guarded: Site) -> None:

@@ -111,3 +111,10 @@ def test_a_resend_to_all_groups_warns_and_its_other_dead_letters_are_not_sent_ba
 
 def test_a_missing_dead_letter_is_reported_before_the_question(shop: Shop) -> None:
     assert "has no dead letter 0:9" in shop.teams.redis.error("dlq resend billing.dlq 0:9")
+
+
+def test_records_without_failure_headers_can_be_dismissed(shop: Shop) -> None:
+    commands = shop.teams.redis
+    commands.out("produce billing.dlq --file", shop.teams.file("records", "one\ntwo\n"))
+    assert commands.json("dlq dismiss billing.dlq 0:1 --yes")["waiting"] == 2
+    assert commands.json("dlq dismiss billing.dlq --all --yes")["waiting"] == 0
