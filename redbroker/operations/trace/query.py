@@ -34,6 +34,7 @@ PROTOBUF_KEY = b"\x00\x0a"
 """How a key in Protobuf begins: it is the first message of its schema, whose field 1 is a string."""
 INTEGER = re.compile(r"0|-?[1-9][0-9]{0,18}")
 UUID_CHARS = 36
+QUOTE = ord('"')
 
 
 @dataclass(frozen=True)
@@ -92,6 +93,7 @@ class Matcher:
             self.likely_keys.add(b'"%s"' % self._text)  # the SDK stores a `UUID` as JSON
         self._keys = {self._text, *json_strings, *binary_ids}
         self.needles = _drop_redundant(self._word.needles | binary_ids | avro_numbers)
+        self._find_needle = re.compile(b"|".join(map(re.escape, self.needles))).search
         self._schema_keys = (self._text, *json_strings, avro_string, *avro_numbers, PROTOBUF_KEY + protobuf_string)
         self._schema_strings = (avro_string, protobuf_string)
 
@@ -101,12 +103,12 @@ class Matcher:
         key = record.key
         if key and (key in self._keys or (key.endswith(self._schema_keys) and self._has_schema_key(record))):
             return "key"
-        if key and key.startswith(b'"') and unescape_json(key) == b'"%s"' % self._text:
+        if key and key[0] == QUOTE and unescape_json(key) == b'"%s"' % self._text:
             return "key"
         for name, data in record.headers:
-            if data and self._is_in_header(name, data):
+            if data and self._find_needle(data) and self._is_in_header(name, data):
                 return f"header {name}"
-        is_job = self._is_job(record, topic)
+        is_job = bool(self._job_topics) and self._is_job(record, topic)
         if (is_job or self._in_values) and record.value and self._is_in_value(record):
             return "arguments" if is_job else "value"
         return None

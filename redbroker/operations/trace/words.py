@@ -14,6 +14,7 @@ JSON_ESCAPES = re.compile(rb'(?:\\u[0-9A-Fa-f]{4}|\\["\\/bfnrt])+')
 """Neighbours are decoded together, because one character can need two escapes."""
 NEVER_ESCAPED = re.compile(r"[0-9A-Za-z_. -]+")
 """The JSON libraries write these characters as they are. Each of them escapes another choice of the rest."""
+BACKSLASH = ord("\\")
 NEEDLE_CHARS_MIN = 3
 """A shorter part of a text is in most records by chance."""
 
@@ -34,7 +35,7 @@ class Word:
         """Return whether the bytes have the word, as they are or after the escapes of JSON are decoded."""
         if self._is_written_in(data):
             return True
-        may_be_escaped = b"\\" in data and any(needle in data for needle in self.needles)
+        may_be_escaped = BACKSLASH in data and any(needle in data for needle in self.needles)
         return may_be_escaped and self._is_written_in(unescape_json(data))
 
     def _is_written_in(self, data: bytes) -> bool:
