@@ -27,8 +27,6 @@ def confirm_and_rename(
     """Ask whether the group `new` is to continue where `old` has stopped, rename it, and print the outcome."""
     load_plan = partial(plan_rename, old=old, new=new, retries_only=retries_only)
     preview = run_with_cluster(settings, load_plan)
-    if not retries_only:
-        print_note("an inbox knows events by group, so the new group does not recognise those of the old one")
     sentence = f"give group {new} {_describe(preview, preview.retry_count)} of group {old}"
     details = _summarize(preview, preview.retry_count)
     if not confirm(sentence, yes=yes, dry_run=dry_run, output=output, details=details):
@@ -50,7 +48,7 @@ def confirm_and_rename(
     print_result(output, escape_controls(outcome), _summarize(plan, moved_count))
     if not retries_only:
         deletion = f"redbroker group delete {shlex.quote(old)} --retry-topics"
-        print_note(escape_controls(f"dead letters keep the old name. When they are repaired, run `{deletion}`"))
+        print_note(escape_controls(f"start the service with the new name. To delete the old group, run `{deletion}`"))
 
 
 def _describe(plan: RenamePlan, retry_count: int) -> str:

@@ -37,8 +37,9 @@ def confirm_and_rerun(
     async def load_plan(cluster: Cluster) -> tuple[Rerun, Findings]:
         topic = await find_topic(cluster, topic_name)
         plan = await plan_rerun(cluster, group, topic, partition, offset)
-        findings = await check_reruns(cluster, [group], topic, partition, plan.record, may_read=cluster.is_readable)
-        return plan, findings[group]
+        name = plan.route.group  # differs after a rename
+        findings = await check_reruns(cluster, [name], topic, partition, plan.record, may_read=cluster.is_readable)
+        return plan, findings[name]
 
     plan, findings = run_with_cluster(settings, load_plan)
     report_findings(findings, allows_repeats=force)

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, TypedDict
 
 from redbroker.admin.reports.groups import is_application
 from redbroker.base.retry_topics import build_retry_pattern, list_rerun_topics
+from redbroker.engine.groups.renames import load_renames
 from redbroker.jobs.records import list_priority_topics
 from redbroker.machines.consumer_group import ConsumerGroup
 from redbroker.security.acls import AclRules, unpack_acls
@@ -14,6 +15,7 @@ from redbroker.security.permissions import Permission
 if TYPE_CHECKING:
     from redbroker.admin.reports import ReportRequest
     from redbroker.engine import Engine
+    from redbroker.machines.group import Group
     from redbroker.machines.reconciliation import Member
 
 
@@ -42,11 +44,13 @@ async def load_rerun_topics(engine: Engine, request: ReportRequest) -> RerunTopi
     if group is None:
         return _refuse(f"there is no group {name}. If its service is new, start it first")
     no_subscription = _refuse(f"the group {name} reads no retry topics: only handlers of `subscribe` do")
-    if not isinstance(group, ConsumerGroup):
+    if not isinstance(group, ConsumerGroup) and not await _is_unused_new_name(engine, name, group):
         return no_subscription
 
     topics = list_rerun_topics(topic, name, engine.topics.all())
-    readers = [member for member in group.members.values() if topic in group.subscribed_names(member)]
+    readers = []
+    if isinstance(group, ConsumerGroup):
+        readers = [member for member in group.members.values() if topic in group.subscribed_names(member)]
     if not readers:
         commits = await engine.offsets.fetch(name)
         if not any(partition.topic == topic for partition in commits):
@@ -60,6 +64,13 @@ async def load_rerun_topics(engine: Engine, request: ReportRequest) -> RerunTopi
         fix = f"redbroker acl add USER -o read --topic {topics[0]}"
         return _refuse(f"the login of the group {name} may not read {topics[0]}. An administrator can allow it: {fix}")
     return {"topics": readable_topics, "has_members": True, "refusal": ""}
+
+
+async def _is_unused_new_name(engine: Engine, name: str, group: Group) -> bool:
+    """Return whether a rename has created a group, which gets its type only from its first member."""
+    if group.members or group.protocol_type:
+        return False
+    return any(rename["new"] == name for rename in await load_renames(engine))
 
 
 def _refuse(reason: str) -> RerunTopics:

@@ -34,6 +34,7 @@ EXPIRE_S = 60.0
 INSERT = "INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?) ON CONFLICT DO NOTHING RETURNING id"
 INSERT_FOR_REPLAY = """INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?), (?, NOW_MS + ?)
     ON CONFLICT DO NOTHING RETURNING id"""
+ROW_UNLESS_KNOWN = "SELECT ?, NOW_MS + ? WHERE NOT EXISTS (SELECT 1 FROM redbroker_inbox WHERE id IN ({ids}))"
 FORGET = "DELETE FROM redbroker_inbox WHERE id = ?"
 EXPIRE = f"""DELETE FROM redbroker_inbox WHERE expires_ms < NOW_MS AND id IN (
     SELECT id FROM redbroker_inbox WHERE expires_ms < NOW_MS ORDER BY expires_ms LIMIT {ROWS_MAX}
@@ -113,6 +114,8 @@ class Inbox:
             # The usual row is stored as well, so that the event stays known when `replay` is removed.
             sql = INSERT_FOR_REPLAY
             arguments = [_hash(identity), self._keep_ms, *arguments]
+        if earlier_ids := self._make_earlier_row_ids(event):
+            sql, arguments = _build_insert_unless_known(arguments, earlier_ids)
         if is_shared:
             sql += ON_SHARED_INBOX
         call = CURRENT_CALL.get()
@@ -137,6 +140,16 @@ class Inbox:
     def _make_row_id(self, identity: bytes) -> str:
         """Return the id of the row that decides whether an event is new. A replay has rows of its own."""
         return _hash(identity if self._replay is None else identity + self._replay.encode())
+
+    def _make_earlier_row_ids(self, event: Context | BatchRecord | Job) -> list[str]:
+        """Return the ids that the row of an event has if the group has handled it before a rename."""
+        if isinstance(event, Job):
+            return []
+        names: list[str] = []
+        for subscription in self._declared.subscriptions:
+            if (subscription.topic.name, subscription.group) == (event._topic, _get_group(event)):
+                names = subscription.earlier_groups
+        return [self._make_row_id(_identify(event, self._declared, earlier_group=name)) for name in names]
 
     def _count_skip(self, event: Context | BatchRecord | Job, call: HandlerCall | None) -> None:
         """Count a repeated event for the subscription or queue that runs, and log the first one.
@@ -230,6 +243,21 @@ async def _delete_in_chunks(statements: Statements, delete: str) -> None:
         pass  # there may be more
 
 
+def _build_insert_unless_known(values: list[Any], known_ids: list[str]) -> tuple[str, list[Any]]:
+    """Return a statement and its arguments, which insert rows unless one of `known_ids` exists.
+
+    `values` alternates the id of a row and its lifetime.
+    """
+    select = ROW_UNLESS_KNOWN.format(ids=", ".join("?" for _ in known_ids))
+    selects = []
+    arguments = []
+    for row_id, keep_ms in zip(values[::2], values[1::2], strict=True):
+        selects.append(select)
+        arguments += [row_id, keep_ms, *known_ids]
+    rows = " UNION ALL ".join(selects)
+    return f"INSERT INTO redbroker_inbox (id, expires_ms) {rows} ON CONFLICT DO NOTHING RETURNING id", arguments
+
+
 def _hash(identity: bytes) -> str:
     return hashlib.blake2b(identity, digest_size=16).hexdigest()
 
@@ -271,7 +299,7 @@ def _describe_doubtful_skip(event: Context | BatchRecord | Job) -> str | None:
     return None
 
 
-def _identify(event: Context | BatchRecord | Job, declared: Declarations) -> bytes:
+def _identify(event: Context | BatchRecord | Job, declared: Declarations, *, earlier_group: str = "") -> bytes:
     """Return the bytes that identify an event for one group. Stored rows depend on their form, so it must not change.
 
     They contain the group, and the event's id from the outbox. If it has no such id, the position of the original
@@ -284,7 +312,7 @@ def _identify(event: Context | BatchRecord | Job, declared: Declarations) -> byt
         topic = event.record.topic
         record = event.record
     elif isinstance(event, Context | BatchRecord):
-        group = _get_group(event)
+        group = earlier_group or _get_group(event)
         origin = event.origin
         topic = event._topic
         record = event._stored

@@ -13,6 +13,7 @@ from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.remote.producer import PortProducer
 from redbroker.admin.remote.through_port import ThroughPort
+from redbroker.admin.renames import describe_rename, load_visible_renames
 from redbroker.admin.reports import catalog
 from redbroker.app.retries import History, build_rerun_headers, parse_origin
 from redbroker.app.topics.creation import READABLE_BYTES, FailureTopic
@@ -21,6 +22,7 @@ from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.base.types import format_record_position
 from redbroker.client.producer.producer import Producer
 from redbroker.client.types import ConsumerRecord
+from redbroker.engine.groups.renames import find_new_name
 from redbroker.engine.metadata.durability import MIN_INSYNC
 from redbroker.operations.dead_letters.letters import resolve_span
 from redbroker.operations.records.reader import Reader
@@ -48,11 +50,24 @@ class Route(NamedTuple):
     refusal: str = ""
     """Why they cannot reach only this group. Then `topic` is empty."""
     note: str = ""
-    """Why they will not be handled at once. Show it before and after sending."""
+    """Why they will not be handled at once, or under another name. Show it before and after sending."""
 
 
 async def find_route(cluster: Cluster, group: str, source: str) -> Route:
-    """Return how the caller can send a record of the topic `source` to only one group. This changes nothing."""
+    """Return how the caller can send a record of the topic `source` to only one group. This changes nothing.
+
+    If the group was renamed, the route leads to its new name.
+    """
+    new_name = find_new_name(await load_visible_renames(cluster), group, source)
+    if new_name is None:
+        return await _find_direct_route(cluster, group, source)
+    if not new_name:
+        return Route(group, source, refusal=f"the group {group} was renamed to a group that you may not see")
+    route = await _find_direct_route(cluster, new_name, source)
+    return route._replace(note=f"{describe_rename(group, new_name)} {route.note}".strip())
+
+
+async def _find_direct_route(cluster: Cluster, group: str, source: str) -> Route:
     if not group:
         return Route(group, source, refusal="it names no group")
     if not cluster.caller.sees_group(group):
