@@ -14,6 +14,8 @@ from hashlib import blake2b
 from typing import Protocol
 
 RESENT_HEADER = "rb-resent-from"
+CORRECTED_HEADER = "rb-corrected-from"
+"""Names the original of a record that was resent with another value. Only a trace reads it: it is a new event."""
 
 Headers = Sequence[tuple[str, bytes | None]]
 
@@ -40,6 +42,12 @@ def build_resent_headers(record: StoredRecord, topic: str, position: bytes) -> H
     return [*remove_resent_header(record.headers), (RESENT_HEADER, original + b"/" + _hash_content(record))]
 
 
+def build_corrected_headers(record: StoredRecord, topic: str, position: bytes) -> Headers:
+    """Return the headers for the corrected value of a dead letter from `topic`, whose origin is `position`."""
+    original = read_original_position(record, topic) or position
+    return [*remove_resent_header(record.headers), (CORRECTED_HEADER, original)]
+
+
 def read_original_position(record: StoredRecord, topic: str) -> bytes | None:
     """Return `topic/partition/offset/timestamp` of the original of a record of `topic`. None if it was not resent."""
     header = bytes(dict(record.headers).get(RESENT_HEADER) or b"")
@@ -50,8 +58,8 @@ def read_original_position(record: StoredRecord, topic: str) -> bytes | None:
 
 
 def remove_resent_header(headers: Headers) -> Headers:
-    """Return the headers without `RESENT_HEADER`. If they do not have it, return the same object."""
-    own_headers = [header for header in headers if header[0] != RESENT_HEADER]
+    """Return the headers without the two of this module. If they have neither, return the same object."""
+    own_headers = [header for header in headers if header[0] not in (RESENT_HEADER, CORRECTED_HEADER)]
     if len(own_headers) == len(headers):
         return headers
     return tuple(own_headers) if isinstance(headers, tuple) else own_headers

@@ -12,7 +12,7 @@ from redbroker.admin.moments import format_time
 from redbroker.base.logs import escape_controls, to_string_or_base64
 from redbroker.base.units import format_count
 from redbroker.cli.consume import build_decoded_fields
-from redbroker.operations.trace.lines import RecordPosition
+from redbroker.operations.trace.lines import DONE_MEANING, RecordPosition
 
 if TYPE_CHECKING:
     from redbroker.operations.records.schema_values import SchemaValues
@@ -34,7 +34,7 @@ def render_timeline(search: Search, timeline: Timeline, schemas: SchemaValues) -
         yield _render_heading(line, places.get(line.position))
         yield Text(INDENT + _format_preview(schemas.decode_or_keep(line.record, "value")), style="dim")
         for outcome in line.outcomes:
-            yield from _render_outcome(outcome, group_chars)
+            yield from _render_outcome(line, outcome, group_chars)
         yield Text()
 
 
@@ -76,7 +76,7 @@ def _format_preview(value: bytes | None) -> str:
     return escape_controls(string[:PREVIEW_CHARS]) + ellipsis
 
 
-def _render_outcome(outcome: Outcome, group_chars: int) -> Iterator[Text]:
+def _render_outcome(line: Line, outcome: Outcome, group_chars: int) -> Iterator[Text]:
     """Yield the row of a group, and for an open dead letter the commands that show and repair it."""
     facts = []
     if outcome.attempts:
@@ -95,7 +95,21 @@ def _render_outcome(outcome: Outcome, group_chars: int) -> Iterator[Text]:
     if outcome.state == "dead" and (letter := outcome.dead_letter):
         arguments = f"{shlex.quote(letter.topic)} {letter.partition}:{letter.offset}"
         yield Text(f"{2 * INDENT}see:    redbroker dlq show {arguments}")
-        yield Text(f"{2 * INDENT}repair: redbroker dlq resend {arguments} --only-failed-group")
+        for repair_line in _describe_repair(line, outcome, arguments):
+            yield Text(2 * INDENT + escape_controls(repair_line))
+
+
+def _describe_repair(line: Line, outcome: Outcome, letter_arguments: str) -> Iterator[str]:
+    """Yield the command that repairs an open dead letter, and what the user must know about it."""
+    if outcome.repair == "resend to group":
+        yield f"repair: redbroker dlq resend {letter_arguments} --only-failed-group"
+    elif outcome.repair == "resend to all":
+        yield f"repair: redbroker dlq resend {letter_arguments}"
+        yield "        this group cannot get it alone: all groups of the topic may handle it again"
+    else:
+        topic, partition, offset = line.origin
+        yield f"repair: redbroker group rerun {shlex.join([outcome.group, topic])} {partition}:{offset}"
+        yield "        do not resend this dead letter: its headers name another record as its origin"
 
 
 def describe_search(search: Search, timeline: Timeline) -> Iterator[str]:
@@ -121,6 +135,8 @@ def describe_search(search: Search, timeline: Timeline) -> Iterator[str]:
         yield f"note: not searched, because you lack the permission Read: {names}"
     for note in timeline.notes:
         yield f"note: {note}"
+    if timeline.has_done:
+        yield f"done: {DONE_MEANING}"
     if not timeline.lines and not search.query.in_values:
         yield "to look into the values of records, too, add: --values"
     if progress.is_full:
@@ -143,6 +159,7 @@ def build_document(search: Search, timeline: Timeline, schemas: SchemaValues) ->
         "searched_back_to_ms": progress.searched_back_to_ms,
         "unreadable_topics": progress.unreadable_topics,
         "warnings": [*progress.faults, *timeline.notes],
+        "done_means": DONE_MEANING,
     }
 
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections.abc import Iterable
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import value_or_raise
+from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.engine.loads import check_loads
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.shares import AT_ONCE, Acknowledgement, ShareLimits
@@ -18,6 +19,8 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.shares import SharePartition
+
+log = logging.getLogger(__name__)
 
 CHUNK_OFFSETS = 2_000
 LIMITS = ShareLimits(attempts_max=2**31, in_flight_max=2**31, dead_letters=True)
@@ -69,12 +72,34 @@ async def _accept_chunk(
         job_ids = await load_result_ids(engine, topic, partition, list(iter_offsets(spans)))
         await end_results(engine, queue, job_ids, "cancelled")
         await share.acknowledge(member_id, LIMITS, [Acknowledgement("accept", first, last) for first, last in spans])
+        await _store_emptied_spans(engine, topic, partition, queue, spans)
     # Count the records, because the markers of transactions have offsets, too.
     counts = await engine.status.count_records([(topic, partition, first, last + 1) for first, last in spans])
     job_count = 0
     for (first, last), count in zip(spans, counts, strict=True):
         job_count += count.records if count else last - first + 1  # without a count, assume one job per offset
     return job_count
+
+
+async def _store_emptied_spans(
+    engine: Engine, topic: Topic, partition: int, queue: str, spans: Iterable[tuple[int, int]]
+) -> None:
+    """Note which offsets were removed, because they look like those of jobs that have succeeded. Errors are logged."""
+    reports = {f"{topic.hex.decode()}:{partition}:{first}": b"%d" % last for first, last in spans}
+    try:
+        await engine.activity.store(queue, "emptied", reports)
+    except KafkaError as error:  # a queue must be emptied also if Redis is full
+        log.warning("%s:%d: a trace will show some removed jobs as done: %s", topic.name, partition, error)
+
+
+async def load_emptied_spans(engine: Engine, topic: Topic, queue: str) -> dict[int, list[tuple[int, int]]]:
+    """Return by partition the first and last offsets of the jobs that were removed before any delivery."""
+    spans: dict[int, list[tuple[int, int]]] = {}
+    for name, report in (await engine.activity.read(queue, "emptied")).items():
+        topic_hex, partition, first = name.split(":")
+        if topic_hex == topic.hex.decode():
+            spans.setdefault(int(partition), []).append((int(first), int(report.text)))
+    return spans
 
 
 async def _cancel_in_flight(

@@ -25,7 +25,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from redbroker.base.resent_header import RESENT_HEADER
+from redbroker.base.resent_header import CORRECTED_HEADER, RESENT_HEADER
 from redbroker.base.types import format_record_position
 from redbroker.streams.marks import MARKS
 
@@ -40,7 +40,7 @@ STREAM_TIME_HEADER = "rb-now"
 The reader sorts by it. A record that must not pass an earlier one of its sender has it twice: first with its own time,
 which decides whether it is late, then with the time of that earlier record.
 """
-INTERNAL_HEADERS = frozenset((STREAM_TIME_HEADER, RESENT_HEADER, *MARKS))
+INTERNAL_HEADERS = frozenset((STREAM_TIME_HEADER, RESENT_HEADER, CORRECTED_HEADER, *MARKS))
 IDLE_CAUSE = "the clock, because of idle="
 
 

@@ -166,7 +166,8 @@ def test_a_letter_is_resent_with_a_corrected_value(bury: Any, tmp_path: Path) ->
     (file := tmp_path / "value").write_bytes(b"\xef\xbb\xbfcorrected\r\n")
     assert command("dlq", "resend", "dead", "0:1", "--value", str(file), "--yes").code == 0
     [record] = [orjson.loads(line) for line in command("consume", "orders", "--format", "json").lines]
-    assert (record["key"], record["value"], record["headers"]) == ("1", "corrected", [["trace", "abc"]])
+    assert (record["key"], record["value"]) == ("1", "corrected")
+    assert record["headers"] == [["trace", "abc"], ["rb-corrected-from", "orders/1/99/1700000000000"]]
     assert as_json("dlq", "list") == [{"topic": "dead", "waiting": 1, "resent": 1, "dismissed": 0}]
     assert "--value corrects one dead letter" in failure(
         2, "dlq", "resend", "dead", "--all", "--value", str(file), "--yes"

@@ -11,6 +11,7 @@ from random import Random
 import pytest
 
 from redbroker import RedBroker, Retry
+from redbroker.operations.trace.lines import DONE_MEANING
 from tests.support.command import as_json, command, failure
 from tests.support.servers import Server
 from tests.support.teams import Teams, running_teams
@@ -58,6 +59,7 @@ def test_a_trace_shows_the_group_that_has_failed_and_its_command_repairs_it(stor
         "    see:    redbroker dlq show orders.dlq 0:0",
         "    repair: redbroker dlq resend orders.dlq 0:0 --only-failed-group",
     ]
+    assert lines.count(f"done: {DONE_MEANING}") == 1
     [record] = as_json("trace", "order-7")["records"]
     assert record["groups"][1] == {
         "group": "shipping",
@@ -124,6 +126,7 @@ def test_json_has_each_record_and_how_far_the_search_has_looked(tmp_path: Path) 
         "searched_back_to_ms": None,
         "unreadable_topics": [],
         "warnings": [],
+        "done_means": DONE_MEANING,
     }
     assert [record["found_in"] for record in as_json("trace", "7", "--values")["records"]][2:] == ["value"]
 

@@ -73,6 +73,7 @@ class ProgressRow(TypedDict):
     """Whether the reader may not read one of its retry topics."""
     dead_letter_topic: str | None
     """That of a share group: None if it has none, and empty if the reader may not read it."""
+    is_dead_letter_topic_missing: bool
     records: list[ShareRecordRow]
     """The requested records, if it is a share group."""
 
@@ -83,6 +84,8 @@ class Progress(TypedDict):
     rows: list[ProgressRow]
     reads_all_topics: bool
     """Whether the reader has the permission to read topics of any name."""
+    visible_groups: list[str]
+    """Those of the option `groups` that the reader may see, whether they exist or not."""
 
 
 async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
@@ -103,7 +106,24 @@ async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
             *(_load_rows(engine, name, records_by_topic, request) for name in chunk)
         ):
             rows += group_rows
-    return {"rows": rows, "reads_all_topics": request.allows(Permission.READ_TOPIC, "*")}
+    asked_groups = _parse_groups(request.options.get("groups", "[]"))
+    return {
+        "rows": rows,
+        "reads_all_topics": request.allows(Permission.READ_TOPIC, "*"),
+        "visible_groups": [name for name in asked_groups if request.sees_group(name)],
+    }
+
+
+def _parse_groups(option: str) -> list[str]:
+    """Parse the option `groups`. Raises `UsageError` unless it is a list of up to `RECORDS_MAX` names."""
+    error = UsageError(f"the option groups is a list of up to {RECORDS_MAX} names")
+    try:
+        names = orjson.loads(option)
+    except ValueError:
+        raise error from None
+    if not isinstance(names, list) or len(names) > RECORDS_MAX or not all(isinstance(name, str) for name in names):
+        raise error
+    return names
 
 
 def _parse_records(option: str) -> list[NamedRecord]:
@@ -165,6 +185,7 @@ async def _load_consumer_rows(
                 "commits": offsets,
                 "has_hidden_retries": len(readable_topics) < len(retry_topics),
                 "dead_letter_topic": None,
+                "is_dead_letter_topic_missing": False,
                 "records": [],
             }
         )
@@ -185,6 +206,7 @@ async def _load_share_row(
     record_rows: list[ShareRecordRow] = []
     for chunk in split_into_chunks(records, AT_ONCE):
         record_rows += await asyncio.gather(*(_load_record(engine, name, topic, record, now_ms) for record in chunk))
+    await _mark_emptied(engine, name, topic, record_rows)
     dead_letter_topic = _find_dead_letter_topic(engine, name)
     if dead_letter_topic and not request.allows(Permission.READ_TOPIC, dead_letter_topic):
         dead_letter_topic = ""
@@ -198,8 +220,22 @@ async def _load_share_row(
         "commits": [],
         "has_hidden_retries": False,
         "dead_letter_topic": dead_letter_topic,
+        "is_dead_letter_topic_missing": bool(dead_letter_topic and engine.topics.get(dead_letter_topic) is None),
         "records": record_rows,
     }
+
+
+async def _mark_emptied(engine: Engine, queue: str, topic: Topic, rows: Sequence[ShareRecordRow]) -> None:
+    """Change the state of the jobs that `queue empty` has removed to "cancelled"."""
+    from redbroker.jobs.emptying import load_emptied_spans
+
+    finished_rows = [row for row in rows if row["state"] == "finished"]
+    if not finished_rows:
+        return
+    spans = await load_emptied_spans(engine, topic, queue)
+    for row in finished_rows:
+        if any(first <= row["offset"] <= last for first, last in spans.get(row["partition"], ())):
+            row["state"] = "cancelled"
 
 
 def _find_dead_letter_topic(engine: Engine, group: str) -> str | None:

@@ -20,7 +20,7 @@ from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user, is_from_console
 from redbroker.console.rendering import render_page
 from redbroker.console.values import display_bytes, escape_invisible
-from redbroker.operations.trace.lines import State
+from redbroker.operations.trace.lines import DONE_MEANING, State
 from redbroker.operations.trace.query import VALUE_CHARS_MAX, Query
 from redbroker.operations.trace.search import Budget, open_search
 from redbroker.operations.trace.timeline import build_timeline
@@ -41,6 +41,18 @@ STEPS_MAX = 10
 """After so many requests, the search waits for a click. So a forgotten tab does not read all of a large cluster."""
 URL_CHARS_MAX = 14_000
 """The HTTP server rejects a request whose head has more than 16 KiB. That is enough for about 1,000 partitions."""
+VERDICT_WORDS: dict[State, str] = {
+    "dead": "Failed in",
+    "retrying": "Retrying in",
+    "waiting": "Waiting for",
+    "unknown": "Not known for",
+    "running": "Running in",
+    "delayed": "Delayed in",
+    "resent": "Resent to",
+    "dismissed": "Dismissed in",
+    "cancelled": "Cancelled in",
+}
+"""What the headline says before the names of the groups, from the most urgent state on."""
 
 
 class Verdict(NamedTuple):
@@ -95,6 +107,8 @@ async def _search(request: Request, query: Query) -> dict[str, Any]:
         "timeline": timeline,
         "progress": progress,
         "verdict": find_verdict(timeline.lines, is_complete=is_complete),
+        "verdict_words": VERDICT_WORDS,
+        "done_meaning": DONE_MEANING,
         "has_gaps": has_gaps,
         "state_counts": count_states(timeline.lines),
         "matched_in": {(found.topic, found.partition, found.record.offset): found.matched_in for found in search.found},
@@ -129,10 +143,10 @@ def count_states(lines: Sequence[Line]) -> dict[State, int]:
 def find_verdict(lines: Sequence[Line], *, is_complete: bool) -> Verdict | None:
     """Return the groups that have failed, or else those that retry, or else those that wait.
 
-    Without any, return "done" if no line is missing and all groups are done. Otherwise, return None.
+    Without any, return the next state that is not "done". Return "done" if no line is missing and all groups are done.
+    Otherwise, return None.
     """
-    urgent_states: tuple[State, ...] = ("dead", "retrying", "waiting")
-    for state in urgent_states:
+    for state in VERDICT_WORDS:
         groups = {outcome.group for line in lines for outcome in line.outcomes if outcome.state == state}
         if groups:
             return Verdict(state, sorted(groups))

@@ -1,17 +1,19 @@
--- store_activity: stores what a process reports about the jobs of a queue. It does nothing without the group.
+-- store_activity: stores what a process reports about the jobs of a queue.
+--
+-- If `needs_group` is 1, it does nothing without the group.
 --
 -- `reports` has "<time> <report>" of each field, and `times` the fields by this time. An empty report deletes its
 -- field. A field is also deleted after `keep_ms`, or if there are `fields_max` newer ones.
 --
 -- KEYS     head reports times
--- ARGV     keep_ms:int fields_max:int
+-- ARGV     keep_ms:int fields_max:int needs_group:int
 -- REST     field report
 -- RETURNS  stored
 -- USES     clock
 
 local DROPPED_MAX = 2000
 
-if redis.call('EXISTS', head) == 0 then return 0 end
+if needs_group == 1 and redis.call('EXISTS', head) == 0 then return 0 end
 local now = clock()
 
 local function delete_fields(fields)

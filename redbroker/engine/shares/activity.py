@@ -21,14 +21,18 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 Part = Literal["functions", "running", "errors", "limits"]
-LIMITS: Mapping[Part, tuple[int, int]] = {
+"""What a process of the queue may report."""
+StoredPart = Part | Literal["emptied"]
+"""`queue empty` notes in "emptied" which jobs it has removed."""
+LIMITS: Mapping[StoredPart, tuple[int, int]] = {
     "functions": (3_900_000, 1_000),
     "running": (3_900_000, 1_000),
     "errors": (7 * 86_400_000, 5_000),
     "limits": (3_900_000, 2_000),
+    "emptied": (30 * 86_400_000, 5_000),
 }
 """For each part: for how many ms it keeps a report, and how many reports it keeps."""
-AT_ONCE: Mapping[Part, int] = {"functions": 10, "running": 100, "errors": 1_000, "limits": 100}
+AT_ONCE: Mapping[StoredPart, int] = {"functions": 10, "running": 100, "errors": 1_000, "limits": 100, "emptied": 1_000}
 """For each part: how many reports one command reads."""
 READ_BYTES_MAX = 16 << 20
 
@@ -48,7 +52,7 @@ class Activity:
         self._pressure = pressure
         self._prefix = prefix
 
-    async def store(self, queue: str, part: Part, reports: Mapping[str, bytes]) -> None:
+    async def store(self, queue: str, part: StoredPart, reports: Mapping[str, bytes]) -> None:
         """Store reports by name, and delete those whose value is empty.
 
         While Redis is too full, this raises a KafkaError, unless it only deletes reports.
@@ -59,11 +63,13 @@ class Activity:
             if rejection:
                 raise rejection
         args: list[int | str | bytes] = [*LIMITS[part]]  # for how many ms, and how many reports are kept
+        needs_group = part != "emptied"  # a queue can be emptied before its first process has started
+        args.append(int(needs_group))
         for name, report in reports.items():
             args += (name, report)
         await self._storage.run(script("store_activity"), (keys.head, *keys.activity(part)), args)
 
-    async def read(self, queue: str, part: Part, names: Sequence[str] | None = None) -> dict[str, Report]:
+    async def read(self, queue: str, part: StoredPart, names: Sequence[str] | None = None) -> dict[str, Report]:
         """Return the reports with these names, or all reports with the newest first.
 
         Reading stops with a warning after about `READ_BYTES_MAX` bytes, and the remaining reports are left out.

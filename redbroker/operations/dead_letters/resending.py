@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.app.retries import format_origin
 from redbroker.base.background import await_shielded
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.resent_header import build_resent_headers, remove_resent_header
+from redbroker.base.resent_header import build_corrected_headers, build_resent_headers
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
 from redbroker.base.types import split_into_chunks
 from redbroker.base.units import format_count
@@ -304,12 +304,14 @@ def explain_no_route(route: Route) -> str:
 def _build_copy(dead_letter: DeadLetter, corrected: bytes | None) -> Record:
     """Return the record to send. It names its original, unless it is a new record: a corrected one, or a part."""
     record = dead_letter.record
+    history = dead_letter.history
+    origin = format_origin(history).encode()
     if corrected is not None and corrected != record.value:
-        return record._replace(value=corrected, headers=remove_resent_header(record.headers))
+        headers = build_corrected_headers(record, history.topic, origin)
+        return record._replace(value=corrected, headers=headers)
     if dict(record.headers).get(RESUME_HEADERS[0]):
         return record
-    history = dead_letter.history
-    headers = build_resent_headers(record, history.topic, format_origin(history).encode())
+    headers = build_resent_headers(record, history.topic, origin)
     return record._replace(headers=headers)
 
 

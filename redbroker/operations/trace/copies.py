@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.admin.reports.progress import select_retry_topics_of
 from redbroker.app.retries import HEADER_PREFIX, parse_history
-from redbroker.base.resent_header import read_original_position
+from redbroker.base.resent_header import CORRECTED_HEADER, read_original_position
 from redbroker.client.types import ConsumerRecord
 from redbroker.operations.dead_letters.letters import parse_dead_letter
+from redbroker.operations.dead_letters.retries import RETRY_TOPIC
 from redbroker.operations.trace.lines import RecordPosition
 
 if TYPE_CHECKING:
@@ -41,6 +42,8 @@ class Copy(NamedTuple):
     attempts: int = 0
     due_ms: int = 0
     error: str = ""
+    names_other_origin: bool = False
+    """Whether its headers name another record than `original`, because a handler has passed on failure headers."""
 
     @property
     def is_repair(self) -> bool:
@@ -53,7 +56,8 @@ def classify_record(topic: Topic, partition: int, record: Record) -> Copy:
     position = RecordPosition(topic.name, partition, record.offset)
     history = parse_history(ConsumerRecord(topic.name, partition, *record))
     # Handlers can pass the headers of a retry on to other topics. There they mean nothing.
-    if select_retry_topics_of(history.topic, history.group, [topic.name]):
+    is_in_retry_topic = bool(history.due_ms and RETRY_TOPIC.fullmatch(topic.name))
+    if is_in_retry_topic or select_retry_topics_of(history.topic, history.group, [topic.name]):
         cause = bytes(dict(record.headers).get(HEADER_PREFIX + "cause") or b"").decode(errors="replace")
         return _build_failure("retry", position, record, history, cause)
     if dead_letter := parse_dead_letter(topic, partition, record):
@@ -64,6 +68,14 @@ def classify_record(topic: Topic, partition: int, record: Record) -> Copy:
     if history.attempts and not history.due_ms:  # a client has sent a dead letter again, with all its headers
         return Copy("resent", position, record, _get_origin(history))
     return Copy("original", position, record, Original(max(0, record.timestamp), position))
+
+
+def find_corrected_original(copy: Copy) -> Original | None:
+    """Return the record in whose place this one was sent to its topic with a corrected value, or None."""
+    match = ORIGINAL.fullmatch(bytes(dict(copy.record.headers).get(CORRECTED_HEADER) or b""))
+    if copy.kind != "original" or match is None or match[1] != copy.position.topic.encode():
+        return None
+    return Original(int(match[4]), RecordPosition(copy.position.topic, int(match[2]), int(match[3])))
 
 
 def _build_failure(

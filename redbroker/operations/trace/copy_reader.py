@@ -17,7 +17,7 @@ from redbroker.operations.dead_letters.letters import TOPICS_AT_ONCE, find_dead_
 from redbroker.operations.records.nearest import read_nearest_record
 from redbroker.operations.records.payload import Payload
 from redbroker.operations.records.reader import Reader
-from redbroker.operations.trace.copies import classify_record
+from redbroker.operations.trace.copies import classify_record, find_corrected_original
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -78,6 +78,8 @@ class CopyReader:
         self._bytes_left = limit_page_bytes(BYTES_MAX)
         self.copies: list[Copy] = []
         """All that were found. A copy that was read twice is listed twice."""
+        self.corrections: list[Copy] = []
+        """The records that were sent instead of an original, with a corrected value."""
 
     async def read_topics(self, topics: Sequence[Topic]) -> dict[str, str]:
         """Add the copies in these topics to `copies`. Return, by name, why topics were not read to their ends."""
@@ -141,3 +143,5 @@ class CopyReader:
                 copy = classify_record(reader.topic, batch.partition, record)
                 if copy.original in self._originals:
                     self.copies.append(copy)
+                elif find_corrected_original(copy) in self._originals:
+                    self.corrections.append(copy)

@@ -24,7 +24,9 @@ from redbroker.base.types import split_into_chunks
 from redbroker.jobs.records import GENERATED_ID, ID_HEADER
 from redbroker.operations.dead_letters.letters import load_marks
 from redbroker.operations.dead_letters.retries import RETRY_TOPIC
+from redbroker.operations.trace.copies import find_corrected_original
 from redbroker.operations.trace.copy_reader import CopyReader, has_lost_records_since, select_dead_letter_topics
+from redbroker.operations.trace.forwarded import find_forwarded, separate_forwarded
 from redbroker.operations.trace.outcomes import GroupProgress
 
 if TYPE_CHECKING:
@@ -32,7 +34,7 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.progress import ProgressRow
     from redbroker.engine.log.dead_letter_marks import DeadLetterState
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.operations.trace.copies import Copy
+    from redbroker.operations.trace.copies import Copy, Original
     from redbroker.operations.trace.lines import RecordPosition
 
 ROUNDS_MAX = 3
@@ -53,6 +55,10 @@ class Evidence:
     """Whether the user may read topics of any name. Otherwise, dead letters can be in topics that are hidden."""
     trimmed_topics: list[str] = field(default_factory=list)
     """The dead-letter topics that have lost records which may be newer than one of the originals."""
+    corrections: dict[Original, Copy] = field(default_factory=dict)
+    """By original, the newest record that was sent in its place with a corrected value."""
+    visible_groups: set[str] = field(default_factory=set)
+    """The groups that the Kafka login may see, of those that a copy names."""
 
 
 async def load_evidence(cluster: Cluster, found_copies: Sequence[Copy], may_read: Callable[[str], bool]) -> Evidence:
@@ -67,7 +73,23 @@ async def load_evidence(cluster: Cluster, found_copies: Sequence[Copy], may_read
         evidence = next_round.evidence
         if not next_round.needs_another:
             break
+    evidence.copies = separate_forwarded(evidence.copies, evidence.progress)
+    for copy in sorted([*evidence.copies, *reader.corrections], key=lambda copy: copy.record.timestamp):
+        if original := find_corrected_original(copy):
+            evidence.corrections[original] = copy
+    evidence.visible_groups = await _load_visible_groups(cluster, evidence)
     return evidence
+
+
+async def _load_visible_groups(cluster: Cluster, evidence: Evidence) -> set[str]:
+    """Return the groups that the Kafka login may see, of those that the copies name. Only a worker knows that."""
+    visible_groups = {group for groups in evidence.progress.values() for group in groups}
+    named_groups = {copy.group for copy in evidence.copies if copy.kind in ("retry", "dead letter")}
+    for chunk in split_into_chunks(sorted(named_groups - visible_groups), RECORDS_MAX):
+        option = orjson.dumps(list(chunk)).decode()
+        report = await cluster.load_report(catalog.ALL_GROUPS_PROGRESS, records="[]", groups=option)
+        visible_groups.update(report["visible_groups"])
+    return visible_groups
 
 
 def _read_generated_id(copy: Copy) -> str:
@@ -133,7 +155,7 @@ class _Round:
 
     async def _load_progress(self) -> None:
         """Load how far each group that the user may see has come in the topics of the originals."""
-        records: set[NamedRecord] = set()
+        records = {NamedRecord(*copy.position, job_id="") for copy in find_forwarded(self.evidence.copies)}
         for copy in self.evidence.copies:
             if copy.kind in ("original", "resent") and copy.position.offset >= 0:
                 records.add(NamedRecord(*copy.position, _read_generated_id(copy)))
@@ -164,6 +186,8 @@ class _Round:
         progress.keeps_dead_letters = row["kind"] == "consumer" or letter_topic is not None
         if letter_topic:
             self._letter_topics.add(letter_topic)
+        if row["is_dead_letter_topic_missing"] and letter_topic and self._may_read(letter_topic):
+            progress.missing_topics = [letter_topic]
         if row["has_hidden_retries"] or letter_topic == "" or (letter_topic and not self._may_read(letter_topic)):
             progress.doubt = HIDDEN_FAILURES
 
@@ -174,6 +198,8 @@ class _Round:
         usual_letter_topics = [f"{topic_name}.dlq", f"{progress.group}.dlq", f"{topic_name}.{progress.group}.dlq"]
         if len(topics) < len(names) or any(map(self._is_visible_but_unreadable, usual_letter_topics)):
             progress.doubt = HIDDEN_FAILURES
+        if self.evidence.reads_all_topics:
+            progress.missing_topics = _find_missing_retry_topics(names)
         for problem in (await self._reader.read_topics(topics)).values():
             progress.doubt = problem
         for topic in topics:
@@ -224,6 +250,16 @@ class _Round:
         for topic in topics:
             if await has_lost_records_since(self._cluster, topic, oldest_ms):
                 self.evidence.trimmed_topics.append(topic.name)
+
+
+def _find_missing_retry_topics(names: Collection[str]) -> list[str]:
+    """Return the retry topics of a group that are deleted, as far as the topic of the next attempt shows that."""
+    missing_names = []
+    for name in sorted(names):
+        stem, _, attempt = name.rpartition("-")
+        if attempt.isdecimal() and int(attempt) > 1 and f"{stem}-{int(attempt) - 1}" not in names:
+            missing_names.append(f"{stem}-{int(attempt) - 1}")
+    return missing_names
 
 
 def _find_lowest_commits(topic: Topic, groups: Collection[GroupProgress]) -> Mapping[int, int]:

@@ -27,6 +27,19 @@ State = Literal[
     unknown    it may have succeeded or failed. `Outcome.detail` says why that is not known
 """
 
+Repair = Literal["resend to group", "resend to all", "rerun"]
+"""How a record with an open dead letter gets to its group again.
+
+    resend to group  `dlq resend --only-failed-group`
+    resend to all    `dlq resend`, because the group reads no retry topics, as a stream application
+    rerun            `group rerun`, because the dead letter names another record as its origin
+"""
+
+DONE_MEANING = (
+    "The group has passed the record, and no failure is stored. That is also so if it began later, skipped the record"
+    " or has no handler for it, or if the retry or dead letter was deleted."
+)
+
 
 class RecordPosition(NamedTuple):
     """Where a record is stored. A job that waits beside the log has the offset -1."""
@@ -59,6 +72,8 @@ class Outcome:
     """A sentence that explains the state, or nothing."""
     can_rerun: bool = False
     """Whether it is a group of `subscribe` that has passed the record, so that running it again makes sense."""
+    repair: Repair = "resend to group"
+    """The repair that works for `dead_letter`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,3 +104,8 @@ class Timeline:
     lines: list[Line] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     """Sentences about what these lines may lack. Always show them."""
+
+    @property
+    def has_done(self) -> bool:
+        """Whether a group is done with a record. Then show `DONE_MEANING`."""
+        return any(outcome.state == "done" for line in self.lines for outcome in line.outcomes)

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.progress import ShareRecordRow
     from redbroker.engine.log.dead_letter_marks import DeadLetterState
     from redbroker.operations.trace.copies import Copy
-    from redbroker.operations.trace.lines import RecordPosition
+    from redbroker.operations.trace.lines import RecordPosition, Repair
 
 NO_DEAD_LETTERS = "It has ended, but may have failed: the group keeps no dead letters."
 NO_PROGRESS = "It has a retry, but the group is deleted, or you may not read the topic of the original."
@@ -43,6 +43,10 @@ class GroupProgress:
     """False for a share group that finishes a failed record without a copy. A consumer stops at such a record."""
     has_deleted_repairs: bool = False
     """Whether records that were sent to only this group are finished and deleted."""
+    correction: Copy | None = None
+    """The newest record that was sent with a corrected value instead of the one whose outcome is decided."""
+    missing_topics: list[str] = field(default_factory=list)
+    """Its retry topics and its dead-letter topic, as far as they are known to be deleted."""
     doubt: str = ""
     """A sentence that says why a retry or dead letter may have been missed, or nothing."""
 
@@ -72,7 +76,8 @@ def decide_outcome(
     if progress.doubt and newest_open is None and outcome.state in ("done", "resent", "dismissed"):
         outcome = replace(outcome, state="unknown", detail=progress.doubt)
     if letters:
-        outcome = replace(outcome, dead_letter=(open_letters or letters)[-1].position)
+        letter = (open_letters or letters)[-1]
+        outcome = replace(outcome, dead_letter=letter.position, repair=_choose_repair(progress, letter))
     has_original = any(copy.kind == "original" for copy in deliveries)
     return replace(outcome, can_rerun=progress.takes_reruns and has_original and not unfinished)
 
@@ -86,7 +91,16 @@ def decide_without_progress(
     if newest.kind == "retry":
         return Outcome(group, "unknown", newest.attempts, newest.error, retry=newest.position, detail=NO_PROGRESS)
     letters = [copy for copy in own_copies if copy.kind == "dead letter"]
-    return decide_outcome(GroupProgress(group), letters, letter_states)
+    return decide_outcome(GroupProgress(group, takes_reruns=True), letters, letter_states)
+
+
+def _choose_repair(progress: GroupProgress, letter: Copy) -> Repair:
+    """Return how the record of a dead letter can get to its group again."""
+    if progress.takes_reruns and letter.names_other_origin:
+        return "rerun"
+    if progress.takes_reruns or progress.kind == "queue":
+        return "resend to group"
+    return "resend to all"
 
 
 def _rank_by_age(copy: Copy) -> tuple[bool, int, int, int]:
@@ -138,6 +152,9 @@ def _describe_closed(
         return replace(outcome, detail=AFTER_REPAIR) if outcome.state == "done" else outcome
     if letter_state == "dismissed":
         return Outcome(progress.group, "dismissed", letter.attempts, letter.error)
+    if progress.correction and progress.correction.record.timestamp >= letter.record.timestamp:
+        detail = f"It was resent with a corrected value, as {progress.correction.position}."
+        return Outcome(progress.group, "resent", letter.attempts, letter.error, detail=detail)
     if progress.has_deleted_repairs:
         return Outcome(progress.group, "done", detail=AFTER_REPAIR)
     return Outcome(progress.group, "resent", letter.attempts, letter.error)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -32,7 +33,7 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
     This looks for their retries and dead letters itself, so the search need not be complete. It also adds the
     matching jobs that are delayed.
 
-    Groups are left out unless `cluster.caller` sees them. `may_read` says whether the user may read a topic, as for
+    Groups are left out unless the user may see them. `may_read` says whether the user may read a topic, as for
     `open_search`.
     """
     topics = cluster.get_topics()
@@ -54,9 +55,26 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
     if evidence.trimmed_topics and any(outcome.state == "done" for line in lines for outcome in line.outcomes):
         names = ", ".join(evidence.trimmed_topics)
         notes.append(f"Old dead letters were deleted from {names}. A record that has become one of them seems done.")
+    for name in _list_missing_topics(lines, evidence):
+        notes.append(f"The topic {name} was deleted. A record that had failed and was stored there seems done.")  # noqa: PERF401
     if not evidence.reads_all_topics:
         notes.append(HIDDEN_TOPICS_NOTE)
     return Timeline(sorted(lines, key=_rank_by_time), notes)
+
+
+def _rank_by_time(line: Line) -> tuple[int, str, int, int]:
+    return line.timestamp_ms, *line.origin
+
+
+def _list_missing_topics(lines: Sequence[Line], evidence: Evidence) -> list[str]:
+    """Return the deleted retry topics and dead-letter topics of the groups that seem done with one of these lines."""
+    names: set[str] = set()
+    for line in lines:
+        groups = evidence.progress.get(line.origin.topic, {})
+        for outcome in line.outcomes:
+            if outcome.state == "done" and outcome.group in groups:
+                names.update(groups[outcome.group].missing_topics)
+    return sorted(names)
 
 
 def build_lines(evidence: Evidence, sees_group: Callable[[str], bool]) -> list[Line]:
@@ -67,22 +85,21 @@ def build_lines(evidence: Evidence, sees_group: Callable[[str], bool]) -> list[L
     return [_build_line(related, evidence, sees_group) for related in copies_by_original.values()]
 
 
-def _rank_by_time(line: Line) -> tuple[int, str, int, int]:
-    return line.timestamp_ms, *line.origin
-
-
 def _build_line(copies: Sequence[Copy], evidence: Evidence, sees_group: Callable[[str], bool]) -> Line:
     """Return the line for all known copies of one record."""
     shown = min(copies, key=lambda copy: (copy.kind != "original", copy.record.timestamp))
     timestamp_ms, origin, delayed_id = shown.original
     timestamp_ms = min(timestamp_ms, max(0, shown.record.timestamp))  # the headers of a copy can have any number
-    groups = dict(evidence.progress.get(origin.topic, {}))
+    groups = {
+        group: replace(progress, correction=evidence.corrections.get(shown.original))
+        for group, progress in evidence.progress.get(origin.topic, {}).items()
+    }
     if not any(copy.kind in ("original", "resent") for copy in copies):
         # The original may be deleted, or be another record than the copies say. So they speak only for their groups.
         groups = {copy.group: groups[copy.group] for copy in copies if copy.group in groups}
     outcomes = [decide_outcome(progress, copies, evidence.letter_states) for progress in groups.values()]
     failed_groups = {copy.group for copy in copies if copy.kind in ("retry", "dead letter")}
-    for group in filter(sees_group, failed_groups - groups.keys()):
+    for group in filter(sees_group, (failed_groups & evidence.visible_groups) - groups.keys()):
         outcomes.append(decide_without_progress(group, copies, evidence.letter_states))  # noqa: PERF401
     queue = next((progress.group for progress in groups.values() if progress.kind == "queue"), "")
     if delayed_id and not queue:  # no process of its queue has started yet, so it has no group

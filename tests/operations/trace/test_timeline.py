@@ -208,6 +208,7 @@ async def test_a_stream_application_is_shown_like_a_group(valkey: Server) -> Non
     lines = [line for line in timeline.lines if line.origin.topic == "numbers"]
     assert list_states(Timeline(lines)) == [{"totals": "done"}, {"totals": "dead"}]
     assert not lines[0].outcomes[0].can_rerun
+    assert lines[1].outcomes[0].repair == "resend to all"
 
 
 @virtual_time
@@ -336,3 +337,11 @@ def test_a_kafka_login_gets_states_within_its_permissions(tmp_path: Path) -> Non
 
         asyncio.run(until(sees_billing))  # workers learn of ACLs a moment later
         assert "no card" not in repr(asyncio.run(trace_as("bob")))
+        teams.redis.out("acl add bob -o read --topic a.orders.dlq")
+        teams.redis.out("acl add bob --deny -o describe --group a.billing")
+
+        async def sees_no_group() -> bool:
+            timeline = await trace_as("bob")
+            return list_states(timeline)[0] == {}
+
+        asyncio.run(until(sees_no_group))  # although the dead letter names the group

@@ -1,0 +1,110 @@
+"""Records that look done, or like dead letters, but are not."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from redbroker import Context, RedBroker, Retry
+from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.queue_removal import empty_queue
+from redbroker.cli.trace_view import _render_outcome
+from redbroker.operations.dead_letters.resending import Selection, resend
+from redbroker.operations.dead_letters.senders import RedisSender
+from tests.operations.trace.test_timeline import build_shop, list_states
+from tests.operations.trace.tracing import trace
+from tests.support.servers import Server
+
+pytestmark = pytest.mark.virtual_time
+
+
+def build_mailer(url: str) -> RedBroker:
+    app = RedBroker(url)
+
+    @app.queue("mails", value=str, retry=Retry(1), partitions=1).worker()
+    async def deliver(mail: str) -> None:
+        if mail == "bad":
+            raise ValueError("no address")
+
+    return app
+
+
+async def test_only_the_jobs_that_were_emptied_are_cancelled(valkey: Server) -> None:
+    sender = RedBroker(valkey.url)
+    mails = sender.queue("mails", value=str, partitions=1)
+    async with sender.sending():
+        cluster = OverRedis(sender.connection.engine)
+        for is_emptied in (True, False, True, False):
+            await mails.send("hello", key="7")
+            if is_emptied:
+                assert await empty_queue(cluster, "mails") == 1
+            async with build_mailer(valkey.url):
+                await asyncio.sleep(10)
+        assert list_states(await trace(cluster, "7")) == [{"mails": "cancelled"}, {"mails": "done"}] * 2
+
+
+@pytest.mark.parametrize("deleted_topic", ["mails.dlq", "orders.billing.retry-1"])
+async def test_a_deleted_topic_with_failures_is_noted(valkey: Server, deleted_topic: str) -> None:
+    app = build_mailer(valkey.url)
+
+    @app.topic("orders", value=str, partitions=1).subscribe(group="billing", retry=Retry(3, backoff_s=200))
+    async def bill(order: str) -> None:
+        raise ValueError("no card")
+
+    async with app:
+        await app.send("mails", "bad", key=b"7")
+        await app.send("orders", "bad", key=b"7")
+        await asyncio.sleep(10)
+    operator = RedBroker(valkey.url)
+    async with operator.sending():
+        cluster = OverRedis(operator.connection.engine)
+        assert (await trace(cluster, "7")).notes == []
+        await operator.connection.engine.topics.delete(deleted_topic)
+        [note] = (await trace(cluster, "7")).notes
+    assert note.startswith(f"The topic {deleted_topic} was deleted.")
+
+
+async def test_a_corrected_record_is_not_done_because_another_one_was_repaired(valkey: Server) -> None:
+    operator = RedBroker(valkey.url)
+    async with operator.sending():
+        cluster = OverRedis(operator.connection.engine)
+        async with build_shop(valkey.url) as shop:
+            await shop.send("orders", "bad", key=b"6")
+            await shop.send("orders", "bad", key=b"7")
+            await asyncio.sleep(5)
+            letters = cluster.get_topics()["orders.dlq"]
+            repair = Selection(positions={(0, 0)}, only_failed_group=True)
+            await resend(RedisSender(operator.connection, letters), repair)
+            await asyncio.sleep(120)
+        await resend(RedisSender(operator.connection, letters), Selection(positions={(0, 1)}, corrected=b"good"))
+        timeline = await trace(cluster, "7")
+    assert [states["billing"] for states in list_states(timeline)] == ["resent", "waiting"]
+    assert timeline.lines[0].outcomes[0].detail == "It was resent with a corrected value, as orders:0:2."
+
+
+@pytest.mark.parametrize("alert", ["bad", "an order has failed"])
+@pytest.mark.parametrize(("attempts", "state"), [(1, "dead"), (2, "retrying")])
+async def test_passed_on_headers_of_a_dead_letter_make_a_record_of_its_own(
+    valkey: Server, alert: str, attempts: int, state: str
+) -> None:
+    app = build_shop(valkey.url)
+    alerts = app.topic("alerts", value=str, partitions=1)
+
+    @app.topic("orders.dlq", value=str, partitions=1).subscribe(group="alerter")
+    async def forward(order: str, ctx: Context) -> None:
+        await ctx.send(alerts, alert, key=ctx.key, headers=ctx.headers)
+
+    @alerts.subscribe(group="pager", retry=Retry(attempts, backoff_s=200), dlq="alerts.dlq")
+    async def page(text: str) -> None:
+        raise ValueError("no phone")
+
+    async with app:
+        await app.send("orders", "bad", key=b"7")
+        await asyncio.sleep(10)
+        timeline = await trace(OverRedis(app.connection.engine), "7")
+    assert list_states(timeline) == [{"billing": "dead", "stock": "done"}, {"pager": state}]
+    order_line, alert_line = timeline.lines
+    assert order_line.outcomes[0].dead_letter == ("orders.dlq", 0, 0)
+    rows = [row.plain.strip() for row in _render_outcome(alert_line, alert_line.outcomes[0], group_chars=0)]
+    assert ("repair: redbroker group rerun pager alerts 0:0" in rows) == (state == "dead")
