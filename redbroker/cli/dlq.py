@@ -288,8 +288,8 @@ def resend(
         print(f"warning: {value} is empty, perhaps because a command before this one failed.", file=sys.stderr)
     settings = load_cluster_settings(storage)
 
-    from redbroker.operations.dead_letters.repeats import Findings, check_resend
     from redbroker.operations.dead_letters.resending import Selection
+    from redbroker.operations.repeats import Findings, check_resend
 
     # Dead letters that the user names are sent even if they were resent before.
     selection = Selection(

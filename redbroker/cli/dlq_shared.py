@@ -19,8 +19,8 @@ from redbroker.cli.shared import print_note
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.operations.dead_letters.repeats import Findings
     from redbroker.operations.dead_letters.senders import Sender
+    from redbroker.operations.repeats import Findings
     from redbroker.settings.config import Settings
 
 Name = Annotated[str, typer.Argument(metavar="TOPIC", autocompletion=complete_topics, help="The dead-letter topic.")]

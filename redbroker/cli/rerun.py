@@ -12,8 +12,8 @@ from redbroker.cli.output import print_result
 from redbroker.cli.running import build_connection, open_kafka_port, run
 from redbroker.cli.shared import Format, confirm, print_note, run_with_cluster
 from redbroker.engine.interface import require_redis
-from redbroker.operations.dead_letters.repeats import Findings, check_reruns
 from redbroker.operations.dead_letters.reruns import INBOX_NOTE, Rerun, plan_rerun, rerun
+from redbroker.operations.repeats import Findings, check_reruns
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster

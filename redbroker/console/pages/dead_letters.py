@@ -27,10 +27,10 @@ from redbroker.operations.dead_letters.letters import (
     read_recent,
     resolve_span,
 )
-from redbroker.operations.dead_letters.repeats import Findings, check_resend
 from redbroker.operations.dead_letters.reruns import find_route
 from redbroker.operations.dead_letters.resending import Selection
 from redbroker.operations.dead_letters.retries import find_waiting_retries
+from redbroker.operations.repeats import Findings, check_resend
 
 if TYPE_CHECKING:
     from starlette.requests import Request

@@ -17,8 +17,8 @@ from redbroker.console.pages.trace import build_key_trace_url
 from redbroker.console.previewing import PreviewCluster
 from redbroker.console.rendering import render_page
 from redbroker.console.summary import summarize_topic
-from redbroker.operations.dead_letters.repeats import check_reruns
 from redbroker.operations.dead_letters.reruns import INBOX_NOTE, find_route, plan_rerun, rerun
+from redbroker.operations.repeats import check_reruns
 
 if TYPE_CHECKING:
     from starlette.requests import Request

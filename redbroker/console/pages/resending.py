@@ -32,10 +32,10 @@ from redbroker.engine.metadata.configs import default_dlq_name
 from redbroker.operations.dead_letters import reruns
 from redbroker.operations.dead_letters.lease import BusyError
 from redbroker.operations.dead_letters.letters import DeadLetter, Span, count_by_state, read_dead_letters, resolve_span
-from redbroker.operations.dead_letters.repeats import check_resend
 from redbroker.operations.dead_letters.resending import Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.dead_letters.targets import explain_not_shown, explain_outside_queue, list_redrive_targets
+from redbroker.operations.repeats import check_resend
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
