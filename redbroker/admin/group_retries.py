@@ -10,7 +10,9 @@ from redbroker.admin import topics
 from redbroker.admin.effects import load_work
 from redbroker.admin.groups import delete_groups, load_offsets, require_deletable
 from redbroker.admin.lookups import find_topic
-from redbroker.base.retry_topics import list_retry_stems
+from redbroker.base.errors import UsageError
+from redbroker.base.retry_topics import list_retry_stems, read_retry_source
+from redbroker.base.units import format_count
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -25,14 +27,20 @@ class RetryTopic(NamedTuple):
 
 
 def list_retry_topics(cluster: Cluster, group: str) -> list[RetryTopic]:
-    """Return the existing topics whose names are those of a group's retry topics, sorted by name."""
+    """Return the existing topics whose names are those of a group's retry topics, sorted by name.
+
+    Their source may be deleted. The records that wait in them are still handled when the service starts.
+    """
     topic_names = sorted(cluster.get_topics())
     sources_by_stem = {stem: source for source in topic_names for stem in list_retry_stems(source, group)}
     retry_topics = []
     for name in topic_names:
         match = re.fullmatch(r"(?P<stem>.+)\.retry-(?P<attempt>[0-9]+)", name)
-        if match and match["stem"] in sources_by_stem:
-            retry_topics.append(RetryTopic(name, sources_by_stem[match["stem"]], int(match["attempt"])))
+        if match is None:
+            continue
+        source = sources_by_stem.get(match["stem"]) or read_retry_source(match["stem"], group)
+        if source:
+            retry_topics.append(RetryTopic(name, source, int(match["attempt"])))
     return retry_topics
 
 
@@ -51,17 +59,25 @@ async def count_own_retries(cluster: Cluster, groups: Collection[str]) -> dict[s
     return waiting_counts
 
 
-async def delete_groups_with_retry_topics(cluster: Cluster, groups: Sequence[str]) -> list[str]:
+async def delete_groups_with_retry_topics(cluster: Cluster, groups: Sequence[str], *, lost_max: int = 0) -> list[str]:
     """Delete groups, and the retry topics that only they use. Return these topics. All is checked first.
 
-    The groups are deleted last, so that an interrupted call can be repeated.
+    `lost_max` is the number of waiting records whose loss the user has confirmed. If more wait, this raises
+    `UsageError`. The groups are deleted last, so that an interrupted call can be repeated.
     """
     for group in groups:
         await require_deletable(cluster, group)
         await load_offsets(cluster, group)  # raises if it does not exist
     await cluster.reload_topics()
-    topic_names = list(await count_own_retries(cluster, groups))
+    waiting_counts = await count_own_retries(cluster, groups)
+    topic_names = list(waiting_counts)
     await topics.require_deletable(cluster, topic_names)
+    new_count = sum(waiting_counts.values()) - lost_max
+    if new_count > 0:
+        raise UsageError(
+            f"Nothing is deleted, because the retry topics have got {format_count(new_count, 'new record')} since the"
+            " preview; fix: repeat this, to see what would be lost."
+        )
     for name in topic_names:
         await topics.delete_topic(cluster, name)
     await delete_groups(cluster, groups)

@@ -40,17 +40,17 @@ def format_group_retry_topic(topic: str, group: str, attempt: int) -> str:
     return f"{_make_group_first_stem(topic, group)}.retry-{attempt}"
 
 
-def list_rerun_topics(topic: str, group: str, existing: Collection[str]) -> list[str]:
-    """Return the possible names of the retry topic for attempt 0, which has the records that a user runs again.
+def list_rerun_topics(topic: str, group: str, existing: Collection[str], attempt: int = 0) -> list[str]:
+    """Return the possible names of a retry topic that a user sends records to. Attempt 0 is for those that run again.
 
     The preferred name is first. If a retry topic of the group begins with the group, only that form is possible: its
     service may not read the usual one.
     """
-    group_first_name = format_group_retry_topic(topic, group, attempt=0)
-    group_first_prefix = group_first_name.removesuffix("0")
+    group_first_name = format_group_retry_topic(topic, group, attempt)
+    group_first_prefix = group_first_name.removesuffix(str(attempt))
     if any(name.startswith(group_first_prefix) for name in existing):
         return [group_first_name]
-    return [choose_retry_topic(topic, group, attempt=0), group_first_name]
+    return [choose_retry_topic(topic, group, attempt), group_first_name]
 
 
 def build_retry_pattern(topic: str, group: str) -> str:
@@ -68,6 +68,19 @@ def list_retry_stems(topic: str, group: str) -> set[str]:
     """
     earlier_stems = [f"{topic}.{group}"] if re.fullmatch(r"[A-Za-z0-9._-]+", group) else []
     return {_make_topic_first_stem(topic, group), _make_group_first_stem(topic, group), *earlier_stems}
+
+
+def read_retry_source(stem: str, group: str) -> str | None:
+    """Return the topic whose records a group retries in `STEM.retry-N`, from that name alone. It may be deleted.
+
+    Return None if the stem is not of this group, or if it has only the beginning of a long topic name.
+    """
+    for example in sorted(list_retry_stems("*", group)):
+        before, _, after = example.partition("*")  # no topic name has a star, and a stem has none of its group
+        topic = stem[len(before) : len(stem) - len(after)]
+        if topic and stem in list_retry_stems(topic, group):
+            return topic
+    return None
 
 
 def may_be_stem(stem: str, topic: str) -> bool:

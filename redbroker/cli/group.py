@@ -227,27 +227,32 @@ def delete(
     from redbroker.admin.groups import delete_groups
 
     settings = load_cluster_settings(storage)
-    offset_count, topic_names = run_with_cluster(
+    offset_count, waiting_counts = run_with_cluster(
         settings, lambda cluster: _check_deletion(cluster, groups, with_retry_topics=retry_topics)
     )
+    topic_names = list(waiting_counts)
     sentence = f"delete {', '.join(groups)} with {format_count(offset_count, 'committed offset')}"
     if topic_names:
         sentence += f" and {format_count(len(topic_names), 'retry topic')}: {', '.join(topic_names)}"
     if not confirm(sentence, yes=yes, dry_run=dry_run, output=output):
         return
 
-    if topic_names:
-        topic_names = run_with_cluster(settings, lambda cluster: delete_groups_with_retry_topics(cluster, groups))
+    if retry_topics:
+        lost_max = sum(waiting_counts.values())
+        topic_names = run_with_cluster(
+            settings, lambda cluster: delete_groups_with_retry_topics(cluster, groups, lost_max=lost_max)
+        )
     else:
         run_with_cluster(settings, lambda cluster: delete_groups(cluster, groups))
     rows = [{"deleted": name} for name in groups] + [{"deleted_topic": name} for name in topic_names]
     print_result(output, f"deleted {', '.join(map(escape_controls, groups + topic_names))}", rows)
 
 
-async def _check_deletion(cluster: Cluster, names: list[str], *, with_retry_topics: bool) -> tuple[int, list[str]]:
+async def _check_deletion(cluster: Cluster, names: list[str], *, with_retry_topics: bool) -> tuple[int, dict[str, int]]:
     """Raise if groups cannot be deleted, and warn of the effects. Return their number of offsets, and topics to delete.
 
-    Without `with_retry_topics`, no topic is to be deleted, and a note offers the option.
+    Each topic has the number of records that wait in it. Without `with_retry_topics`, no topic is to be deleted, and a
+    note offers the option.
     """
     from redbroker.admin import group_retries, groups, topics
 
@@ -260,10 +265,10 @@ async def _check_deletion(cluster: Cluster, names: list[str], *, with_retry_topi
         internal_topics += await groups.load_internal_topics(cluster, name)
     if internal_topics:
         print_note(KAFKA_STREAMS_NOTE)
-    deleted_topics = []
+    deleted_topics: dict[str, int] = {}
     if with_retry_topics:
-        deleted_topics = list(await group_retries.count_own_retries(cluster, names))
-        await topics.require_deletable(cluster, deleted_topics)
+        deleted_topics = await group_retries.count_own_retries(cluster, names)
+        await topics.require_deletable(cluster, list(deleted_topics))
     else:
         with suppress(KafkaError):  # a failed offer must not prevent the deletion
             if kept_topics := await group_retries.count_own_retries(cluster, names):

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict
 from redbroker.admin.reports.applications import load_applications_reading
 from redbroker.admin.reports.topics import count_records_in_ranges, require_topic, require_valid_ranges
 from redbroker.base.errors import value_or_raise
-from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, list_retry_stems, may_be_stem
+from redbroker.base.retry_topics import STEM_TOPIC_LENGTH, list_retry_stems, may_be_stem, read_retry_source
 from redbroker.base.types import TopicPartition
 from redbroker.engine.log.dead_letter_marks import load_partition_marks
 from redbroker.engine.metadata.configs import DLQ, queue_of
@@ -184,6 +184,8 @@ async def _find_retrying_groups(engine: Engine, stem: str) -> list[str]:
         return any(stem in list_retry_stems(topic, group) for topic in possible_topics)
 
     retrying_groups = sorted(filter(has_stem, group_names))
+    if not retrying_groups:  # their topic may have been deleted
+        retrying_groups = sorted(group for group in group_names if read_retry_source(stem, group))
     if not retrying_groups and prefix_topics:
         group_start = len(prefix_topics[0]) + len(".")
         return [stem[group_start:]]

@@ -246,12 +246,14 @@ async def show_delete(request: Request) -> Response:
 async def delete_group(request: Request) -> Response:
     """Delete a group, and open the list: `POST /group/delete?name=G`. It is no error if the group is gone already.
 
-    With `&retry_topics=1`, its retry topics are deleted, too.
+    With `&retry_topics=1`, its retry topics are deleted, too, unless more than `&waiting=N` records wait there.
     """
     name = request.query_params.get("name", "")
     try:
         if "retry_topics" in request.query_params:
-            await delete_groups_with_retry_topics(get_cluster(request), [name])
+            shown_count = request.query_params.get("waiting", "")
+            lost_max = int(shown_count) if re.fullmatch(r"[0-9]{1,19}", shown_count) else 0
+            await delete_groups_with_retry_topics(get_cluster(request), [name], lost_max=lost_max)
         else:
             await delete_groups(get_cluster(request), [name])
     except KafkaError as error:

@@ -62,6 +62,20 @@ def test_a_plain_deletion_leaves_the_retry_topics(site: Site) -> None:
     assert site.get(f"/topics/{RETRIES}").status_code == 200
 
 
+def test_a_deletion_loses_only_the_retries_that_its_page_has_shown(site: Site) -> None:
+    async def send_retry(connection: Connection) -> None:
+        async with Producer(connection) as producer:
+            await producer.send(RETRIES, b"late")
+
+    site.run(fill)
+    browser = TextBrowser(site, "/group/delete?name=billing")
+    site.run(send_retry)
+    browser.submit("Delete it with 1 retry topic")
+    assert "1 new record since the preview" in browser.text
+    TextBrowser(site, "/group/delete?name=billing").submit("Delete it with 1 retry topic")
+    assert site.get(f"/topics/{RETRIES}").status_code == 404
+
+
 def test_a_user_renames_only_a_group_whose_topics_they_see(guarded: Site) -> None:
     path = "/group/rename?name=billing&to=bills"
 

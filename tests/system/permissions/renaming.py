@@ -15,7 +15,7 @@ def list_renaming_actions() -> list[Action]:
         run_command("group rename a.mailer a.new --yes", to_rename),
         use_console("/group/rename?name=a.mailer&to=a.new", to_rename, {}),
         run_command("group delete a.mailer --retry-topics --yes", to_delete),
-        use_console("/group/delete?name=a.mailer&retry_topics=1", to_delete, {}),
+        use_console("/group/delete?name=a.mailer&retry_topics=1&waiting=1000", to_delete, {}),
     ]
     owners = ("a.new", OLD_RETRIES, NEW_RETRIES)
     return [
