@@ -12,6 +12,7 @@ import orjson
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.units import format_count
 from redbroker.engine.lifetime import Lifetime
 from redbroker.engine.log.lost_writes import LostWrites
 from redbroker.remote.appends import RemoteProducerIds
@@ -141,7 +142,7 @@ class RemoteEngine:
             return []
         counts_by_topic = orjson.loads(response.json)
         return [
-            f"{count} records wait for a retry in {retry_topic}, and only processes on Redis handle them."
+            f"{retry_topic} has {format_count(count, 'waiting retry record')}, which only processes on Redis handle."
             f" {self.brokers.make_permission_error(Permission.READ_TOPIC, retry_topic).message}"
             for retry_topic, count in counts_by_topic.items()
         ]

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.retry_topics import list_retry_stems, may_be_stem
 from redbroker.base.types import TopicPartition
+from redbroker.base.units import format_count
 from redbroker.engine.groups.lag import find_first_unread_offset
 from redbroker.engine.log.log import Bounds
 
@@ -46,6 +47,7 @@ async def warn_of_orphaned_retries(engine: ClientEngine, subscriptions: Collecti
     if not suspect_sources:
         return
     empty_groups = await engine.groups.list(states=["Empty"])
+    # A group of this service is empty until its members have joined. But it may no longer read one of its topics.
     group_names = [empty_group.name for empty_group in empty_groups]
     for source in sorted(suspect_sources):
         for group in group_names:
@@ -55,11 +57,11 @@ async def warn_of_orphaned_retries(engine: ClientEngine, subscriptions: Collecti
                     unread_count += await _count_unread(engine, group, topic)
             if unread_count:
                 log.warning(
-                    "Group %r has no members, and %d records of %s wait for a retry in it. If the group was renamed,"
-                    " no service handles them. Fix: move them with `redbroker group rename %s NEW_NAME --retries-only`,"
+                    "Group %r has %s of %s, and no member reads that topic. If the group was renamed, no service"
+                    " handles its retries. Fix: move them with `redbroker group rename %s NEW_NAME --retries-only`,"
                     " or run the service with group=%r until they are handled.",
                     group,
-                    unread_count,
+                    format_count(unread_count, "waiting retry record"),
                     source,
                     shlex.quote(group),
                     group,

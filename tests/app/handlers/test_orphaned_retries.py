@@ -33,7 +33,7 @@ async def test_a_renamed_group_warns_about_records_in_its_old_retry_topics(
     for group, warned in (("old/name", False), ("new", True)):
         caplog.clear()
         async with service(group):
-            warning = "Group 'old/name' has no members, and 1 records of work wait for a retry in it."
+            warning = "Group 'old/name' has 1 waiting retry record of work, and no member reads that topic."
             assert (warning in caplog.text) is warned
 
 
