@@ -27,6 +27,8 @@ def confirm_and_rename(
     """Ask whether the group `new` is to continue where `old` has stopped, rename it, and print the outcome."""
     load_plan = partial(plan_rename, old=old, new=new, retries_only=retries_only)
     preview = run_with_cluster(settings, load_plan)
+    if retries_only and preview.moves:
+        print_note("only handlers of `subscribe` read retry topics. If the new group is stopped, check that it has one")
     sentence = f"give group {new} {_describe(preview, preview.retry_count)} of group {old}"
     details = _summarize(preview, preview.retry_count)
     if not confirm(sentence, yes=yes, dry_run=dry_run, output=output, details=details):

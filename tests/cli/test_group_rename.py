@@ -10,6 +10,7 @@ import pytest
 from redbroker import Connection, RedBroker
 from redbroker.admin.reports.applications import get_application_store
 from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_topic
+from tests.operations.dead_letters.test_reruns import Service, create_with_record, running
 from tests.support.members import Member
 from tests.support.teams import Commands, Teams, running_teams
 from tests.support.waiting import until
@@ -17,8 +18,8 @@ from tests.support.waiting import until
 
 @pytest.fixture(scope="module")
 def teams(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Teams]:
-    with running_teams(tmp_path_factory.mktemp("teams")) as running:
-        yield running
+    with running_teams(tmp_path_factory.mktemp("teams")) as teams:
+        yield teams
 
 
 def prepare(teams: Teams, topic: str, group: str, retry_topic: str = "") -> str:
@@ -85,10 +86,14 @@ def test_a_retry_topic_that_another_group_may_use_is_not_deleted(teams: Teams) -
 
 def test_a_group_with_its_own_offsets_gets_only_retries(teams: Teams) -> None:
     prepare(teams, "used", "first")
-    prepare(teams, "unrelated", "third")
-    teams.redis.out("group seek second --topic used --to 3 --yes")
+    create_with_record(teams, "unrelated")
+    for topic, group, record_count in (("used", "second", 3), ("unrelated", "third", 1)):
+        service = Service(teams, topic, group)
+        with running(service.app):
+            service.wait_for_calls(record_count)
     assert "has offsets of its own" in teams.redis.error("group rename first second --yes")
-    assert "third has no offsets in used" in teams.redis.error("group rename first third --retries-only --yes")
+    assert "third does not read used" in teams.redis.error("group rename first third --retries-only --yes")
+    assert "only handlers of `subscribe`" in teams.redis("group rename first second --retries-only --dry-run").err
     assert teams.redis.json("group rename first second --retries-only --yes")["retries"] == 2
     assert load_offsets(teams, "second") == {"used": 3, "used.second.retry-2": None}
 
@@ -137,7 +142,7 @@ def test_a_dead_letter_of_the_old_name_reaches_the_new_one(teams: Teams) -> None
     asyncio.run(run_service("shipper"))
     teams.redis.out("group rename shipper shipping --yes")
     teams.redis.out("dlq resend parcels.dlq --all --only-failed-group --yes")
-    assert teams.redis.json("group rename shipper shipping --retries-only --yes")["retries"] == 1
+    assert teams.redis.json("group rename shipper shipping --retries-only --yes")["retries"] == 0
     asyncio.run(run_service("shipping"))
     assert handled == ["tea"]
 

@@ -9,13 +9,14 @@ from redbroker.admin.counts import count_records_between
 from redbroker.admin.group_retries import RetryTopic, list_retry_topics
 from redbroker.admin.groups import load_offsets
 from redbroker.admin.lookups import find_topic, quote_name
+from redbroker.admin.renames import load_visible_renames
 from redbroker.admin.reports import catalog
 from redbroker.admin.topics import load_all_bounds, require_creatable
 from redbroker.base.errors import UsageError
-from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_topic
 from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.operations.names import check_unquoted
+from redbroker.operations.renaming.targets import choose_target
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -73,12 +74,12 @@ async def plan_rename(cluster: Cluster, old: str, new: str, *, retries_only: boo
         if partition.topic not in retry_names and partition.topic in cluster.get_topics()
     }
     await _require_access(cluster, old, {partition.topic for partition in offsets})
-    moves = await _plan_moves(cluster, old, new, retry_topics, old_offsets, new_offsets if retries_only else None)
+    moves = await _plan_moves(cluster, old, new, retry_topics, old_offsets, gets_offsets=not retries_only)
     if retries_only:
         return RenamePlan(old, new, offsets={}, moves=moves)
     if not offsets:
         raise UsageError(f"group {quote_name(old)} has no committed offsets, so its new name needs none")
-    await _require_unused(cluster, new, new_offsets, offsets)
+    await _require_unused(cluster, old, new, new_offsets, offsets)
     return RenamePlan(old, new, offsets, moves)
 
 
@@ -140,11 +141,12 @@ async def _plan_moves(
     new: str,
     retry_topics: Collection[RetryTopic],
     old_offsets: Mapping[TopicPartition, int],
-    kept_offsets: Mapping[TopicPartition, int] | None,
+    *,
+    gets_offsets: bool,
 ) -> list[RetryMove]:
     """Return a move for each retry topic with unread records. Raises if the caller lacks a permission for one.
 
-    `kept_offsets` are those of the new group if it does not get the old ones. They show which topics it reads.
+    Also raises if the new group would not read them. `gets_offsets` says that it gets the offsets of the old one.
     """
     moves = []
     for retry_topic in retry_topics:
@@ -153,12 +155,7 @@ async def _plan_moves(
             continue
         if not all(map(cluster.caller.sees_topic, (retry_topic.name, retry_topic.source))):
             raise UsageError(f"group {quote_name(old)} has waiting retries in topics that you may not see")
-        if kept_offsets is not None and retry_topic.source not in {topic for topic, _ in kept_offsets}:
-            raise UsageError(
-                f"group {quote_name(new)} has no offsets in {retry_topic.source}, so it may never read these retries;"
-                " fix: check its name, or rename the group with its offsets"
-            )
-        target = _choose_target(cluster, retry_topic, old, new)
+        target = await choose_target(cluster, retry_topic, old, new, gets_offsets=gets_offsets)
         for name in (retry_topic.name, target):
             await cluster.require_permission(Permission.READ_TOPIC, name)
             await cluster.require_permission(Permission.WRITE_TOPIC, name)  # the lease on the old topic needs it, too
@@ -168,21 +165,18 @@ async def _plan_moves(
     return moves
 
 
-def _choose_target(cluster: Cluster, retry_topic: RetryTopic, old: str, new: str) -> str:
-    """Return the retry topic of the new group for the same topic and attempt.
-
-    If the old name begins with its group, so does the new one: the service may only use topics with its own prefix.
-    """
-    if retry_topic.name == format_group_retry_topic(retry_topic.source, old, retry_topic.attempt):
-        return format_group_retry_topic(retry_topic.source, new, retry_topic.attempt)
-    return choose_retry_topic(retry_topic.source, new, retry_topic.attempt, cluster.get_topics())
-
-
 async def _require_unused(
-    cluster: Cluster, name: str, own_offsets: Mapping[TopicPartition, int], copied: Mapping[TopicPartition, int]
+    cluster: Cluster,
+    old: str,
+    name: str,
+    own_offsets: Mapping[TopicPartition, int],
+    copied: Mapping[TopicPartition, int],
 ) -> None:
     """Raise if the new group has members, or progress of its own. What an interrupted rename has left is accepted."""
-    if any(own_offsets.get(partition, offset) != offset for partition, offset in copied.items()):
+    differs = any(own_offsets.get(partition, offset) != offset for partition, offset in copied.items())
+    if differs or (
+        own_offsets and not await _is_left_by_rename(cluster, old, name, own_offsets.keys() - copied.keys())
+    ):
         raise UsageError(
             f"group {quote_name(name)} has offsets of its own; fix: delete it first, or move only the waiting retries"
             " to it (--retries-only)"
@@ -196,3 +190,18 @@ async def _require_unused(
                 f"{retry_topic.name} has records of an earlier group {quote_name(name)}, which would be handled again;"
                 f" fix: redbroker topic delete {retry_topic.name}"
             )
+
+
+async def _is_left_by_rename(
+    cluster: Cluster, old: str, new: str, other_partitions: Collection[TopicPartition]
+) -> bool:
+    """Return whether the group `new` has its offsets from a rename of `old`. It also has some in `other_partitions`.
+
+    Equal offsets do not show that: all groups that have read a topic to its end have them.
+    """
+    earlier_names = {rename["old"] for rename in await load_visible_renames(cluster) if rename["new"] == new}
+    if earlier_names:
+        return old in earlier_names
+    # The rename may have been interrupted before it was stored. Then the group has never had a member.
+    has_had_members = any(group.name == new and group.protocol_type for group in await cluster.list_groups())
+    return not has_had_members and not other_partitions
