@@ -317,9 +317,12 @@ class RecordProcessor:
     async def _send_to_dlq(self, record: ConsumerRecord, error: Exception) -> None:
         """Store the record in the dead-letter topic, with the error in its headers."""
         assert self._subscription.dlq is not None
-        history = find_earlier_attempts(record, self._subscription.topic.name)
+        source = self._subscription.topic.name
+        history = find_earlier_attempts(record, source)
         group = self._subscription.group
-        await send_to_dlq(self._sender_of(record), self._subscription.dlq, record, error, group=group, before=history)
+        await send_to_dlq(
+            self._sender_of(record), self._subscription.dlq, record, error, group=group, before=history, source=source
+        )
         self._counts.dead += 1
 
     def _sender_of(self, record: ConsumerRecord) -> ByteSender:

@@ -213,7 +213,7 @@ async def render_dead_letter(
     findings = Findings()
     if may_change:
         cluster = PreviewCluster(request)
-        route = await find_route(cluster, origin.group, origin.topic)
+        route = await find_route(cluster, origin.group, dead_letter.source)
         selection = Selection(frozenset([(partition, offset)]))
         findings = await check_resend(cluster, topic, selection, may_read=cluster.may_read)
     registry_problem = await console.load_schemas([dead_letter.record])

@@ -95,7 +95,7 @@ async def show_resend_preview(request: Request) -> Response:
 async def _count_by_route(request: Request, dead_letters: list[DeadLetter]) -> Counter[reruns.Route]:
     """Count dead letters by how the user can send them to only their group. Only the largest `ROUTES_MAX` count."""
     cluster = PreviewCluster(request)
-    count_by_reader = Counter((dead_letter.history.group, dead_letter.history.topic) for dead_letter in dead_letters)
+    count_by_reader = Counter((dead_letter.history.group, dead_letter.source) for dead_letter in dead_letters)
     count_by_route = Counter[reruns.Route]()
     for (group, source), count in count_by_reader.most_common(ROUTES_MAX):
         route = await reruns.find_route(cluster, group, source)

@@ -56,6 +56,11 @@ class DeadLetter(NamedTuple):
         return ""
 
     @property
+    def source(self) -> str:
+        """The topic in which its group has read it: that of its origin, or for example another dead-letter topic."""
+        return self.get_failure_header("source") or self.history.topic
+
+    @property
     def target(self) -> str:
         """The topic that it is resent to: its origin, or the internal topic in which a part of it has failed."""
         resume_topic = dict(self.record.headers).get(RESUME_HEADERS[0])

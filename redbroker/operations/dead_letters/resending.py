@@ -235,8 +235,8 @@ class _ResendRun:
         copy = _Copy(part._replace(record=_build_copy(part, selection.corrected)), siblings=[], route=None)
         reason = _find_obstacle(part, ignores_kept_header=selection.again)
         if not reason and selection.only_failed_group:
-            route = await self._routes.find(dead_letter.history.group, dead_letter.history.topic)
-            reason = explain_no_route(route)
+            route = await self._routes.find(dead_letter.history.group, dead_letter.source)
+            reason = explain_no_route(route, dead_letter)
             if route.topic != route.source:  # only its queue reads the topic of a job
                 copy = copy._replace(route=route)
         reason = reason or self._explain_refusal(copy.target) or await _prepare_target(cluster, copy)
@@ -294,10 +294,12 @@ class _ResendRun:
         return ""
 
 
-def explain_no_route(route: Route) -> str:
+def explain_no_route(route: Route, dead_letter: DeadLetter) -> str:
     """Return why a dead letter cannot go to only its group, with the way out. Empty if it can."""
     if not route.refusal:
         return ""
+    if dead_letter.source != dead_letter.history.topic:  # a resend to its origin would not reach that handler
+        return route.refusal
     return f"{route.refusal}. To reach all groups of {route.source} instead, resend it to the topic"
 
 

@@ -48,7 +48,7 @@ class Siblings:
         if dict(record.headers).get(RESUME_HEADERS[0]):  # a stream can make equal parts of a record, and needs each
             return b"%d:%d" % (dead_letter.partition, record.offset)
         original = read_original_position(record, history.topic) or format_origin(history).encode()
-        receiver = history.group.encode() if self._only_failed_group else None
+        receiver = f"{dead_letter.source}/{history.group}".encode() if self._only_failed_group else None
         digest = blake2b(digest_size=16)
         for part in (original, receiver, record.key, record.value):
             digest.update(b"-" if part is None else b"%d:%b" % (len(part), part))

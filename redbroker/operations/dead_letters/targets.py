@@ -24,6 +24,11 @@ if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.engine.metadata.topic import Topic
 
+OTHER_SOURCE_NOTE = (
+    "Some of these records have failed in another topic than the one that they are sent to, for example in a"
+    " dead-letter topic. To reach the handler that has failed, use --only-failed-group."
+)
+
 
 @dataclass(slots=True)
 class ResendPreview:
@@ -53,14 +58,16 @@ async def preview_resend(cluster: Cluster, topic: Topic, selection: Selection) -
     async for dead_letter in read_dead_letters(cluster, topic, span):
         is_closed = dead_letter.record.offset in closed_offsets[dead_letter.partition]
         is_selected = selection.includes(dead_letter) and (selection.again or not is_closed)
+        if is_selected and not selection.only_failed_group and dead_letter.source != dead_letter.history.topic:
+            preview.notes.add(OTHER_SOURCE_NOTE)
         if not is_selected or (dead_letter.partition, dead_letter.record.offset) in merged_positions:
             continue
         # A corrected value replaces the whole record, and not only the part that has failed.
         target = dead_letter.target if selection.corrected is None else dead_letter.history.topic
         if selection.only_failed_group:
-            route = await routes.find(dead_letter.history.group, dead_letter.history.topic)
+            route = await routes.find(dead_letter.history.group, dead_letter.source)
             if route.refusal:
-                preview.unroutable[explain_no_route(route)] += 1
+                preview.unroutable[explain_no_route(route, dead_letter)] += 1
                 continue
             target = route.topic
             preview.groups[target] = route.group
