@@ -153,8 +153,10 @@ def _describe_repaired(letters: Sequence[Copy], evidence: Evidence, sees_group: 
     """Return a sentence for each dead letter whose record has reached its group again in another way."""
     lines = build_lines(evidence, sees_group)
     outcomes = {(line.origin, outcome.group): outcome for line in lines for outcome in line.outcomes}
+    groups = {copy.position: copy.group for copy in evidence.copies}  # with their names after a rename
     sentences = []
     for letter in letters:
+        letter = letter._replace(group=groups.get(letter.position, letter.group))
         origin = letter.original.position
         outcome = outcomes.get((origin, letter.group))
         if outcome is None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -212,6 +213,9 @@ def test_a_dead_letter_of_the_old_name_belongs_to_the_new_group(teams: Teams, wa
     run.out(f"group rename {old} {new} --yes")
     if is_deleted:
         run.out(f"group delete {old} --retry-topics --yes")
+    trace = run.out(f"trace {topic}")
+    assert re.search(f"{new} +dead", trace)
+    assert old not in trace
     run.out(f"dlq resend {topic}.dlq --all --only-failed-group --yes")
     assert run.out(f"consume {choose_retry_topic(topic, new, 0)}").count("order") == 1
     assert run.json(f"group describe {new}")["lag"] == 1

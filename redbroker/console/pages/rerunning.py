@@ -47,6 +47,8 @@ async def show_rerun_preview(request: Request) -> Response:
     group_routes = []
     for group in groups[:GROUPS_MAX]:
         route = await find_route(cluster, group, topic.name)
+        if route.group != group and route.group in groups:  # its new name is listed, too
+            continue
         if route.topic == route.source:
             route = route._replace(refusal="this is a job. To run a failed job again, resend its dead letter")
         group_routes.append(route)
@@ -82,8 +84,8 @@ async def rerun_message(request: Request) -> Response:
     partition, offset = get_partition_and_offset(request)
     form = await read_form(request)
     cluster = get_cluster(request)
-    group = form.get("group", "")
-    plan = await plan_rerun(cluster, group, topic, partition, offset)
+    plan = await plan_rerun(cluster, form.get("group", ""), topic, partition, offset)
+    group = plan.route.group  # differs after a rename
     viewer = PreviewCluster(request)
     findings = await check_reruns(viewer, [group], topic, partition, plan.record, may_read=viewer.may_read)
     if findings[group].refusal:

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 import orjson
 
+from redbroker.admin.renames import load_visible_renames
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.progress import RECORDS_MAX, NamedRecord, select_retry_topics_of
 from redbroker.base.errors import KafkaError
@@ -28,6 +29,7 @@ from redbroker.operations.trace.copies import find_corrected_original
 from redbroker.operations.trace.copy_reader import CopyReader, has_lost_records_since, select_dead_letter_topics
 from redbroker.operations.trace.forwarded import find_forwarded, separate_forwarded
 from redbroker.operations.trace.outcomes import GroupProgress
+from redbroker.operations.trace.renamed import merge_renamed_groups, rename_dead_letters
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -66,9 +68,10 @@ async def load_evidence(cluster: Cluster, found_copies: Sequence[Copy], may_read
     if not found_copies:
         return Evidence([])
     reader = CopyReader(cluster, {copy.original for copy in found_copies})
+    renames = await load_visible_renames(cluster)
     evidence = Evidence(list(found_copies))
     for _ in range(ROUNDS_MAX):
-        next_round = _Round(cluster, reader, evidence.copies, may_read)
+        next_round = _Round(cluster, reader, rename_dead_letters(evidence.copies, renames), may_read)
         await next_round.run()
         evidence = next_round.evidence
         if not next_round.needs_another:
@@ -77,6 +80,7 @@ async def load_evidence(cluster: Cluster, found_copies: Sequence[Copy], may_read
     for copy in sorted([*evidence.copies, *reader.corrections], key=lambda copy: copy.record.timestamp):
         if original := find_corrected_original(copy):
             evidence.corrections[original] = copy
+    evidence.copies = merge_renamed_groups(evidence.copies, evidence.progress, renames)
     evidence.visible_groups = await _load_visible_groups(cluster, evidence)
     return evidence
 

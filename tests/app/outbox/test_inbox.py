@@ -12,11 +12,14 @@ from sqlalchemy.ext.asyncio import create_async_engine
 
 from redbroker import (
     BatchContext,
+    Connection,
     Context,
     Job,
     RedBroker,
     Retry,
 )
+from redbroker.engine.groups.offsets import Commit
+from tests.operations.renaming.test_moving import rename
 from tests.support.command import own_process
 from tests.support.outbox_service import column
 from tests.support.servers import Server
@@ -329,3 +332,34 @@ async def test_the_dead_letter_of_a_second_group_is_handled_or_reported(
         await t.advance(5)
     warning_count = count_warnings(caplog, "its own dead-letter topic")
     assert (len(tickets), warning_count) == ((1, 1) if is_topic_shared else (2, 0))
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg", "aiosqlite"])
+@pytest.mark.usefixtures("engine")
+@pytest.mark.parametrize("replay", [None, "tax-fix"])
+async def test_an_event_is_known_after_a_rename_of_its_group(valkey: Server, url: sa.URL, replay: str | None) -> None:
+    async def run_service(group: str, event_count: int) -> list[bool]:
+        app = RedBroker(valkey.url)
+        engine = create_async_engine(url)
+        inbox = app.inbox(engine, replay=replay)
+        orders = app.topic("orders", value=str, partitions=1)
+        answers = []
+
+        @orders.subscribe(group=group)
+        async def handle(value: str, ctx: Context) -> None:
+            async with engine.begin() as db:
+                answers.append(await inbox.is_new(db, ctx))
+
+        async with app:
+            await orders.send(group)
+            await until(lambda: len(answers) == event_count)
+        await engine.dispose()
+        return answers
+
+    assert await run_service("old", event_count=1) == [True]
+    async with Connection(valkey.url) as connection:
+        await connection.engine.topics.reload()
+        await rename(connection, "old", "new")
+        await connection.engine.offsets.commit("new", [Commit("orders", 0, 0)])
+    assert await run_service("new", event_count=2) == [False, True]
+    assert await run_service("unrelated", event_count=3) == [True, True, True]

@@ -12,6 +12,7 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.operations.renaming import moving
 from redbroker.security.acls import Operation, ResourceType
 from tests.console.text_browser import TextBrowser
+from tests.operations.renaming.test_moving import rename
 from tests.support.console import Site, allow, as_alice
 from tests.support.servers import wait_until
 
@@ -102,3 +103,17 @@ def test_a_user_renames_only_a_group_whose_topics_they_see(guarded: Site) -> Non
     grant("orders.bills.retry-1", ResourceType.TOPIC)
     wait_until(lambda: as_alice(guarded, "POST", path).status_code == 303)
     assert guarded.run(partial(load_offsets, "bills")) == {"orders": 3}
+
+
+def test_the_pages_name_a_rename_and_do_not_wait_for_the_old_group(site: Site) -> None:
+    async def fall_behind(connection: Connection) -> None:
+        await fill(connection)
+        async with Producer(connection) as producer:
+            await producer.send("orders", b"x", timestamp_ms=1)
+        await rename(connection, "billing", "bills")
+
+    site.run(fall_behind)
+    wait_until(lambda: "Group bills has no consumers" in site.get("/").text)
+    assert "Group billing has no consumers" not in site.get("/").text
+    for name in ("billing", "bills"):
+        assert "The group billing was renamed to bills." in site.get(f"/group?name={name}").text
