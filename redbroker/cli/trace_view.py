@@ -115,6 +115,8 @@ def _describe_repair(line: Line, outcome: Outcome, letter_arguments: str) -> Ite
 def describe_search(search: Search, timeline: Timeline) -> Iterator[str]:
     """Yield sentences that say how far the search has looked, what it may lack, and how to go on."""
     progress = search.progress
+    if not search.query.in_values:
+        yield "the values of records were not searched; to look into them, too, add: --values"
     topics = format_count(progress.topic_count, "topic")
     if progress.is_finished:
         yield f"searched {format_count(progress.searched_count, 'record')} in {topics}, back to the oldest"
@@ -137,8 +139,6 @@ def describe_search(search: Search, timeline: Timeline) -> Iterator[str]:
         yield f"note: {note}"
     if timeline.has_done:
         yield f"done: {DONE_MEANING}"
-    if not timeline.lines and not search.query.in_values:
-        yield "to look into the values of records, too, add: --values"
     if progress.is_full:
         yield f"no more records fit; to see the others, add: --continue {search.cursor}"
     elif not progress.is_finished:
@@ -151,7 +151,8 @@ def build_document(search: Search, timeline: Timeline, schemas: SchemaValues) ->
     places = _map_places(search)
     return {
         "records": [_build_record_fields(line, places.get(line.position), schemas) for line in timeline.lines],
-        "finished": progress.is_finished,
+        "finished": progress.is_finished and timeline.is_complete,
+        "searched_values": search.query.in_values,
         "cursor": search.cursor,
         "searched_topics": progress.topic_count,
         "searched_records": progress.searched_count,

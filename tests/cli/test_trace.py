@@ -90,7 +90,8 @@ def test_a_delayed_job_is_shown_with_its_id(storage: Server) -> None:
         return job.id
 
     job_id = asyncio.run(send_job())
-    lines = command("trace", "order-7", "--values").lines
+    lines = command("trace", "order-7").lines
+    assert lines[-2].startswith("the values of records were not searched")
     assert lines[0].endswith(f"  mails  job {job_id}")
     assert lines[2].startswith("  mails  delayed    due 2")
     [record] = as_json("trace", "order-7", "--values")["records"]
@@ -119,6 +120,7 @@ def test_json_has_each_record_and_how_far_the_search_has_looked(tmp_path: Path) 
     assert (mail["topic"], mail["found_in"]) == ("mails", "header order")
     assert document == {
         "finished": True,
+        "searched_values": False,
         "cursor": None,
         "searched_topics": 3,
         "searched_records": 4,
@@ -158,7 +160,7 @@ def test_an_empty_result_names_the_storage_and_the_search_in_values() -> None:
     lines = command("trace", "7").lines
     assert lines[0] == "nothing found"
     assert lines[1].startswith("storage: ")
-    assert lines[-1].endswith("add: --values")
+    assert lines[-2].endswith("add: --values")
     assert "nothing to trace" in failure(2, "trace", "")
 
 

@@ -104,6 +104,8 @@ class Timeline:
     lines: list[Line] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     """Sentences about what these lines may lack. Always show them."""
+    is_complete: bool = True
+    """False if delayed jobs or states are missing, because of a limit or an error. A note says which."""
 
     @property
     def has_done(self) -> bool:

@@ -28,10 +28,10 @@ HIDDEN_TOPICS_NOTE = (
 
 
 async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable[[str], bool]) -> Timeline:
-    """Return the time line of the records that a search has found so far. Raises KafkaError.
+    """Return the time line of the records that a search has found so far.
 
     This looks for their retries and dead letters itself, so the search need not be complete. It also adds the
-    matching jobs that are delayed.
+    matching jobs that are delayed. If one of these reads fails, the lines have no states, and a note says why.
 
     Groups are left out unless the user may see them. `may_read` says whether the user may read a topic, as for
     `open_search`.
@@ -46,12 +46,17 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
         delayed = await find_delayed_copies(cluster, search.query, search.progress.ends, may_read)
         evidence = await load_evidence(cluster, copies + delayed.copies, may_read)
     except KafkaError as error:
+        note = OLD_WORKER_NOTE
         if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-            raise
+            note = f"The delayed jobs, and what became of these records, cannot be loaded: {error.message}"
         lines = [Line(copy.position, copy.record, copy.position, copy.record.timestamp) for copy in copies]
-        return Timeline(sorted(lines, key=_rank_by_time), [OLD_WORKER_NOTE])
+        return Timeline(sorted(lines, key=_rank_by_time), [note], is_complete=False)
     lines = build_lines(evidence, cluster.caller.sees_group)
-    notes = [f"Not all delayed jobs of {name} were searched." for name in delayed.unfinished_topics]
+    notes = [
+        f"Not all delayed jobs of {name} were searched. `redbroker queue jobs {queue_of(name)} --state delayed` "
+        "lists all of them."
+        for name in delayed.unfinished_topics
+    ]
     if evidence.trimmed_topics and any(outcome.state == "done" for line in lines for outcome in line.outcomes):
         names = ", ".join(evidence.trimmed_topics)
         notes.append(f"Old dead letters were deleted from {names}. A record that has become one of them seems done.")
@@ -59,7 +64,7 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
         notes.append(f"The topic {name} was deleted. A record that had failed and was stored there seems done.")  # noqa: PERF401
     if not evidence.reads_all_topics:
         notes.append(HIDDEN_TOPICS_NOTE)
-    return Timeline(sorted(lines, key=_rank_by_time), notes)
+    return Timeline(sorted(lines, key=_rank_by_time), notes, is_complete=not delayed.unfinished_topics)
 
 
 def _rank_by_time(line: Line) -> tuple[int, str, int, int]:

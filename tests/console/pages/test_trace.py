@@ -101,7 +101,7 @@ def test_the_time_line_says_what_each_group_did_and_leads_to_the_repair(site: Si
 def test_values_are_searched_only_on_request(site: Site) -> None:
     site.run(fill)
     browser = TextBrowser(site, "/trace?value=call")
-    assert "Nothing found The trace has looked into keys and headers." in browser.text
+    assert "Nothing found The trace has looked into keys, headers and the arguments of jobs." in browser.text
     browser.follow("Search in values, too")
     assert list_lines(browser.response.text) == ["notes 0:0 found in value call about order 7"]
 

@@ -256,7 +256,24 @@ async def test_delayed_jobs_are_searched_in_pages_and_within_a_limit(
         cluster = OverRedis(app.connection.engine)
         assert list_states(await trace(cluster, "7")) == [{"mails": "delayed"}] * 5
         monkeypatch.setattr(delayed_jobs, "SEARCHED_JOBS_MAX", 5)
-        assert (await trace(cluster, "7")).notes == ["Not all delayed jobs of mails were searched."]
+        timeline = await trace(cluster, "7")
+        assert timeline.notes == [
+            "Not all delayed jobs of mails were searched. `redbroker queue jobs mails --state delayed` "
+            "lists all of them."
+        ]
+        assert not timeline.is_complete
+
+
+@virtual_time
+async def test_the_found_records_are_shown_although_their_states_cannot_be_loaded(connection: Connection) -> None:
+    class BrokenCluster(OverRedis):
+        async def load_report(self, *_: Any, **__: str) -> Any:
+            raise KafkaError(ErrorCode.NOT_LEADER_OR_FOLLOWER, "Redis is unreachable.")
+
+    timeline = await trace(BrokenCluster(connection.engine), "7")
+    assert list_states(timeline) == [{}, {}]
+    assert timeline.notes[0].endswith("cannot be loaded: Redis is unreachable.")
+    assert not timeline.is_complete
 
 
 @virtual_time
