@@ -102,9 +102,12 @@ def _judge_rerun(copy: Copy, outcome: Outcome, evidence: Evidence) -> Findings:
     if outcome.detail:
         findings.notes.append(outcome.detail)
     letter = outcome.dead_letter
-    if letter and evidence.letter_states[letter] == "open":
+    is_open = letter is not None and evidence.letter_states[letter] == "open"
+    if is_open and outcome.repair == "rerun":
+        findings.notes.append(f"Its dead letter {letter} names another record, and stays open. Dismiss it afterwards.")
+    elif is_open:
         findings.open_letter = letter
-    elif outcome.state in UNFINISHED_STATES:
+    if outcome.state in UNFINISHED_STATES:
         findings.repeats.append(f"The group {group} has not finished {copy.position}, so it would handle it twice.")
     elif letter and evidence.letter_states[letter] == "resent":
         findings.repeats.append(f"Its dead letter {letter} was resent before. {CORRECTION_WARNING}")

@@ -12,6 +12,7 @@ from redbroker.admin.queue_removal import empty_queue
 from redbroker.cli.trace_view import _render_outcome
 from redbroker.operations.dead_letters.resending import Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
+from redbroker.operations.repeats import check_reruns
 from tests.operations.trace.test_timeline import build_shop, list_states
 from tests.operations.trace.tracing import trace
 from tests.support.servers import Server
@@ -102,7 +103,12 @@ async def test_passed_on_headers_of_a_dead_letter_make_a_record_of_its_own(
     async with app:
         await app.send("orders", "bad", key=b"7")
         await asyncio.sleep(10)
-        timeline = await trace(OverRedis(app.connection.engine), "7")
+        cluster = OverRedis(app.connection.engine)
+        timeline = await trace(cluster, "7")
+        topic = cluster.get_topics()["alerts"]
+        record = timeline.lines[1].record
+        findings = await check_reruns(cluster, ["pager"], topic, 0, record, may_read=cluster.is_readable)
+    assert (findings["pager"].refusal, bool(findings["pager"].repeats)) == ("", state == "retrying")
     assert list_states(timeline) == [{"billing": "dead", "stock": "done"}, {"pager": state}]
     order_line, alert_line = timeline.lines
     assert order_line.outcomes[0].dead_letter == ("orders.dlq", 0, 0)
