@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Any
+from typing import Any, get_args
 from urllib.parse import parse_qs, urlencode, urlsplit
 
 import pytest
@@ -13,8 +13,10 @@ from redbroker.console.pages import trace
 from redbroker.console.pages.trace import build_key_trace_url
 from redbroker.console.values import DisplayedBytes
 from redbroker.engine.groups.offsets import Commit
+from redbroker.operations.trace.lines import DONE_MEANING, Line, Outcome, RecordPosition, State
 from redbroker.operations.trace.search import Budget
 from redbroker.security.acls import Operation, ResourceType
+from redbroker.wire.records import Record
 from tests.console.test_templates import GROUP, HOSTILE, OUT_OF_SIGHT, PHONE, check_markup
 from tests.console.text_browser import Page, TextBrowser
 from tests.console.users import plain, text_of
@@ -250,6 +252,20 @@ def test_the_search_field_finds_names_and_does_not_hide_a_key_that_is_part_of_on
     assert "payments.dlq topic" in browser.text
     browser.follow("Trace it as a key")
     assert "Trace of dlq" in browser.text
+
+
+def test_the_page_says_once_what_done_means(site: Site) -> None:
+    site.run(fill)
+    assert TextBrowser(site, "/trace?value=7").text.count(DONE_MEANING) == 1
+    assert DONE_MEANING not in TextBrowser(site, "/trace?value=ann").text
+
+
+@pytest.mark.parametrize("state", [state for state in get_args(State) if state != "done"])
+def test_each_state_gives_a_verdict(state: State) -> None:
+    position = RecordPosition("orders", 0, 0)
+    outcomes = (Outcome("billing", "done"), Outcome("shipping", state))
+    line = Line(position, Record(0, PLACED_MS, b"7", b"placed", []), position, PLACED_MS, outcomes)
+    assert trace.find_verdict([line], is_complete=True) == (state, ["shipping"])
 
 
 def test_a_message_leads_to_the_trace_of_its_key(site: Site) -> None:
