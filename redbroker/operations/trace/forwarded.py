@@ -1,4 +1,4 @@
-"""Tells dead letters from the records to which a handler has passed on their headers. There is no I/O here.
+"""Separates dead letters from the records to which a handler has passed on their headers. There is no I/O here.
 
 A handler may read a dead-letter topic, and send an alert with `headers=ctx.headers`. The alert then looks like a dead
 letter of the same failure. If a group fails on the alert, its copies name the origin of that dead letter, too.
