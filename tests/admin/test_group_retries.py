@@ -1,4 +1,4 @@
-"""The retry topics of a group are found without their source, and lose only the records that the user was told of."""
+"""The retry topics of a group are found without their source, and lose only the records that the preview has shown."""
 
 from __future__ import annotations
 
