@@ -8,6 +8,8 @@ from __future__ import annotations
 import re
 from typing import NamedTuple
 
+import orjson
+
 from redbroker.wire.records import read_header
 from tests.system.permissions.contents import EXPIRY, Change, Contents
 from tests.system.permissions.grants import Grants, on_group, on_topics
@@ -67,6 +69,9 @@ def _classify_in_cluster(change: Change, part: str, before: Contents) -> Effect 
         return Effect("configures a topic", name, [on_topics("alter_configs", name)])
     if part in ("groups", "group_creators"):
         return _classify_in_group(change, name, "state", before)
+    if part == "renames" and change.new is not None:
+        new_name = orjson.loads(change.new)["to"]
+        return Effect("stores a rename", name, [on_group("read", name) | on_group("read", new_name)])
     if part == "group_configs":
         _, _, group = name.partition(":")
         ways = [on_group("alter_configs", group)]
