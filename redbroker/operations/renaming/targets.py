@@ -23,8 +23,13 @@ async def choose_target(cluster: Cluster, retry_topic: RetryTopic, old: str, new
     Raises `UsageError` if the group would not read the records.
     """
     source = retry_topic.source
-    options = {"topic": source, "attempt": str(retry_topic.attempt), "gets_offsets": "1" if gets_offsets else ""}
-    report = await cluster.load_report(catalog.GROUP_RERUN_TOPICS, new, **options)
+    report = await cluster.load_report(
+        catalog.GROUP_RERUN_TOPICS,
+        new,
+        topic=source,
+        attempt=str(retry_topic.attempt),
+        gets_offsets="1" if gets_offsets else "",
+    )
     if report["refusal"]:
         raise UsageError(f"The retries of group {quote_name(old)} cannot be moved: {report['refusal']}.")
     names = report["topics"]
