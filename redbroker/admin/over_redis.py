@@ -23,7 +23,6 @@ from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.audit.changes import format_assignments, format_offsets
 from redbroker.engine.groups.offsets import Commit
-from redbroker.engine.groups.renames import forget_ended_renames, store_rename
 from redbroker.engine.metadata.configs import PAUSED, queue_of
 from redbroker.machines.share_group import ShareGroup
 
@@ -277,11 +276,11 @@ class OverRedis(Cluster):
 
     async def _forget_ended_renames(self) -> None:
         with suppress(KafkaError):  # another group may be unavailable; the next deletion tries again
-            await forget_ended_renames(self.engine)
+            await self.engine.renames.forget_ended()
 
     async def store_rename(self, old: str, new: str) -> None:
         async with self.caller.audit_block("store rename", group=old, to=new):
-            await store_rename(self.engine, old, new)
+            await self.engine.renames.store(old, new)
 
     async def move_offsets(
         self,

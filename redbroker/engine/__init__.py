@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.groups import Groups
     from redbroker.engine.groups.lag import Lags
     from redbroker.engine.groups.offsets import Offsets
-    from redbroker.engine.groups.renames import Rename
+    from redbroker.engine.groups.renames import Rename, Renames
     from redbroker.engine.groups.share_offsets import ShareOffsets
     from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.health.status import ClusterStatus
@@ -91,6 +91,7 @@ class Engine:
     own_rules: OwnRules
     groups: Groups
     offsets: Offsets
+    renames: Renames
     shares: Shares
     share_offsets: ShareOffsets
     lags: Lags
@@ -139,9 +140,7 @@ class Engine:
 
     async def load_renames(self) -> list[Rename]:
         """Return which groups were renamed."""
-        from redbroker.engine.groups.renames import load_renames
-
-        return await load_renames(self)
+        return await self.renames.load()
 
     # The parts are imported when an engine opens: importing its name stays cheap.
 

@@ -20,6 +20,7 @@ from redbroker.engine.groups.lag import Lags
 from redbroker.engine.groups.maintenance import Maintenance as GroupMaintenance
 from redbroker.engine.groups.offsets import Offsets
 from redbroker.engine.groups.pending_offsets import PendingOffsets
+from redbroker.engine.groups.renames import Renames
 from redbroker.engine.groups.share_offsets import ShareOffsets
 from redbroker.engine.health.expiry import Expiry
 from redbroker.engine.health.pressure import Pressure
@@ -367,6 +368,7 @@ async def assemble(
         durability=durability,
         groups=groups,
         offsets=offsets,
+        renames=Renames(storage, settings.key_prefix, groups, offsets),
         shares=shares,
         share_offsets=ShareOffsets(groups, shares, topics),
         activity=Activity(storage, pressure, settings.key_prefix),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redbroker.engine.groups.renames import Rename, load_renames
+from redbroker.engine.groups.renames import Rename
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -18,7 +18,7 @@ async def load_all_renames(engine: Engine, request: ReportRequest) -> list[Renam
     A reader who may join a group also gets its earlier names, because its inbox needs them.
     """
     rows: list[Rename] = []
-    for rename in await load_renames(engine):
+    for rename in await engine.renames.load():
         is_visible = request.sees_group(rename["old"]) or request.allows(Permission.READ_GROUP, rename["new"])
         if is_visible and request.sees_topic(rename["topic"]):
             rows.append({**rename, "new": rename["new"] if request.sees_group(rename["new"]) else ""})

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, TypedDict
 
 from redbroker.admin.reports.groups import is_application
 from redbroker.base.retry_topics import build_retry_pattern, list_rerun_topics, read_retry_source
-from redbroker.engine.groups.renames import load_renames
 from redbroker.jobs.records import list_priority_topics
 from redbroker.machines.consumer_group import ConsumerGroup
 from redbroker.security.acls import AclRules, unpack_acls
@@ -84,7 +83,7 @@ async def _is_unused_new_name(engine: Engine, name: str, group: Group) -> bool:
     """Return whether a rename has created a group, which gets its type only from its first member."""
     if group.members or group.protocol_type:
         return False
-    return any(rename["new"] == name for rename in await load_renames(engine))
+    return any(rename["new"] == name for rename in await engine.renames.load())
 
 
 def _refuse(reason: str) -> RerunTopics:

@@ -18,7 +18,9 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.engine.storage import parse_hash
 
 if TYPE_CHECKING:
-    from redbroker.engine import Engine
+    from redbroker.engine.groups.groups import Groups
+    from redbroker.engine.groups.offsets import Offsets
+    from redbroker.engine.storage import Storage
 
 RENAMES_MAX = 1_000
 
@@ -45,83 +47,85 @@ def find_new_name(renames: Iterable[Rename], group: str, topic: str) -> str | No
     return next((rename["new"] for rename in renames if (rename["old"], rename["topic"]) == (group, topic)), None)
 
 
-async def load_renames(engine: Engine) -> list[Rename]:
-    """Return the renames that hold, each with the newest name of its group."""
-    stored = await _load_entries(engine)
-    have_ended = await asyncio.gather(*(_has_run_again(engine, old, entry) for old, entry in stored.items()))
-    entries = {old: stored[old] for old, has_ended in zip(stored, have_ended, strict=True) if not has_ended}
-    renames = [
-        Rename(old=old, new=_follow(entries, old, topic), topic=topic)
-        for old in sorted(entries)
-        for topic in sorted(entries[old].topics)
-    ]
-    new_names = list({rename["new"] for rename in renames})
-    groups = await asyncio.gather(*map(engine.groups.get, new_names))
-    existing_names = {name for name, group in zip(new_names, groups, strict=True) if group is not None}
-    return [rename for rename in renames if rename["new"] in existing_names]
+class Renames:
+    """Stores and loads the renames of groups."""
 
+    def __init__(self, storage: Storage, key_prefix: str, groups: Groups, offsets: Offsets) -> None:
+        self._storage = storage
+        self._key = MetaKeys(key_prefix).renames
+        self._groups = groups
+        self._offsets = offsets
 
-async def store_rename(engine: Engine, old: str, new: str) -> None:
-    """Store that `new` continues for `old`, in the topics in which it has the same offsets. Raises if there is none.
+    async def load(self) -> list[Rename]:
+        """Return the renames that hold, each with the newest name of its group."""
+        stored = await self._load_entries()
+        have_ended = await asyncio.gather(*(self._has_run_again(old, entry) for old, entry in stored.items()))
+        entries = {old: stored[old] for old, has_ended in zip(stored, have_ended, strict=True) if not has_ended}
+        renames = [
+            Rename(old=old, new=_follow(entries, old, topic), topic=topic)
+            for old in sorted(entries)
+            for topic in sorted(entries[old].topics)
+        ]
+        new_names = list({rename["new"] for rename in renames})
+        groups = await asyncio.gather(*map(self._groups.get, new_names))
+        existing_names = {name for name, group in zip(new_names, groups, strict=True) if group is not None}
+        return [rename for rename in renames if rename["new"] in existing_names]
 
-    The offsets are the proof: only a user who may read a topic can commit them, so no other topic is taken over.
-    """
-    old_commits = await engine.offsets.fetch(old)
-    new_commits = await engine.offsets.fetch(new)
-    offsets = [
-        (*partition, commit.offset)
-        for partition, commit in old_commits.items()
-        if partition in new_commits and new_commits[partition].offset == commit.offset
-    ]
-    if old == new or not offsets:
-        raise KafkaError(ErrorCode.INVALID_REQUEST, f"Group {new} lacks the offsets of {old}. Fix: rename it again.")
-    if await forget_ended_renames(engine) >= RENAMES_MAX:
-        message = f"{RENAMES_MAX} renames are stored. Fix: delete renamed groups that you no longer need."
-        raise KafkaError(ErrorCode.POLICY_VIOLATION, message)
-    key = _get_key(engine)
-    await engine.storage.call(key, "HSET", key, old, orjson.dumps({"to": new, "offsets": offsets}))
-    await engine.storage.call(key, "HDEL", key, new)  # a group can get an earlier name back
+    async def store(self, old: str, new: str) -> None:
+        """Store that `new` continues for `old`, in the topics in which both have the same offsets. Raises if none.
 
+        The offsets are the proof: only a user who may read a topic can commit them, so no other topic is taken over.
+        """
+        old_commits = await self._offsets.fetch(old)
+        new_commits = await self._offsets.fetch(new)
+        offsets = [
+            (*partition, commit.offset)
+            for partition, commit in old_commits.items()
+            if partition in new_commits and new_commits[partition].offset == commit.offset
+        ]
+        if old == new or not offsets:
+            raise KafkaError(
+                ErrorCode.INVALID_REQUEST, f"Group {new} lacks the offsets of {old}. Fix: rename it again."
+            )
+        if await self.forget_ended() >= RENAMES_MAX:
+            message = f"{RENAMES_MAX} renames are stored. Fix: delete renamed groups that you no longer need."
+            raise KafkaError(ErrorCode.POLICY_VIOLATION, message)
+        await self._storage.call(self._key, "HSET", self._key, old, orjson.dumps({"to": new, "offsets": offsets}))
+        await self._storage.call(self._key, "HDEL", self._key, new)  # a group can get an earlier name back
 
-async def forget_ended_renames(engine: Engine) -> int:
-    """Delete the renames that no longer hold, and return how many remain.
+    async def forget_ended(self) -> int:
+        """Delete the renames that no longer hold, and return how many remain.
 
-    Call this before and after groups are deleted. Otherwise a rename would hold again when the old group has lost its
-    newer offsets, or when an unrelated group gets the new name.
-    """
-    key = _get_key(engine)
-    stored = await _load_entries(engine)
-    if not stored:
-        return 0
-    old_names = {rename["old"] for rename in await load_renames(engine)}
-    for name in stored.keys() - old_names:
-        await engine.storage.call(key, "HDEL", key, name)
-    return len(old_names)
+        Call this before and after groups are deleted. Otherwise a rename would hold again when the old group has lost
+        its newer offsets, or when an unrelated group gets the new name.
+        """
+        stored = await self._load_entries()
+        if not stored:
+            return 0
+        old_names = {rename["old"] for rename in await self.load()}
+        for name in stored.keys() - old_names:
+            await self._storage.call(self._key, "HDEL", self._key, name)
+        return len(old_names)
 
+    async def _load_entries(self) -> dict[str, _Entry]:
+        entries = {}
+        for old, value in parse_hash(await self._storage.call(self._key, "HGETALL", self._key)).items():
+            fields = orjson.loads(value)
+            offsets = {TopicPartition(topic, partition): offset for topic, partition, offset in fields["offsets"]}
+            entries[old] = _Entry(fields["to"], offsets)
+        return entries
 
-def _get_key(engine: Engine) -> bytes:
-    return MetaKeys(engine.settings.key_prefix).renames
-
-
-async def _load_entries(engine: Engine) -> dict[str, _Entry]:
-    key = _get_key(engine)
-    entries = {}
-    for old, value in parse_hash(await engine.storage.call(key, "HGETALL", key)).items():
-        fields = orjson.loads(value)
-        offsets = {TopicPartition(topic, partition): offset for topic, partition, offset in fields["offsets"]}
-        entries[old] = _Entry(fields["to"], offsets)
-    return entries
-
-
-async def _has_run_again(engine: Engine, old: str, entry: _Entry) -> bool:
-    """Return whether a renamed group has members, or other offsets than it had at its rename."""
-    group = await engine.groups.get(old)
-    if group is None:
-        return False
-    if group.members:
-        return True
-    commits = await engine.offsets.fetch(old)
-    return any(entry.offsets.get(partition, commit.offset) != commit.offset for partition, commit in commits.items())
+    async def _has_run_again(self, old: str, entry: _Entry) -> bool:
+        """Return whether a renamed group has members, or other offsets than it had at its rename."""
+        group = await self._groups.get(old)
+        if group is None:
+            return False
+        if group.members:
+            return True
+        commits = await self._offsets.fetch(old)
+        return any(
+            entry.offsets.get(partition, commit.offset) != commit.offset for partition, commit in commits.items()
+        )
 
 
 def _follow(entries: Mapping[str, _Entry], name: str, topic: str) -> str:
