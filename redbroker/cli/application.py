@@ -24,7 +24,7 @@ COMMANDS = {
     "topic": "Create, show, change and delete topics.",
     "produce": "Send each line of standard input, or of a file, as a record.",
     "consume": "Print the records of a topic: the values, also keys and headers, or one JSON object per line.",
-    "group": "Show, move and delete consumer groups.",
+    "group": "Show, move, rename and delete consumer groups.",
     "lag": "Show how far groups are behind, in records and in time."
     " The time is the age of the oldest uncommitted record.",
     "trace": "Follow a key through all topics:"
@@ -32,7 +32,7 @@ COMMANDS = {
     "queue": "Show job queues, cancel or start their jobs, and pause them.",
     "streams": "Show stream applications, and delete their state.",
     "transaction": "Show transactions, and abort those that hold up consumers.",
-    "dlq": "Show dead letters, and send them to their topics again.",
+    "dlq": "Show dead letters, and resend or dismiss them.",
     "user": "Create, list and delete the users that log in to workers.",
     "acl": "Show and change what users may do.",
     "quota": "Limit how much users, client ids and addresses may use.",

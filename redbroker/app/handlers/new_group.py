@@ -10,6 +10,7 @@ import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
 
-log = logging.getLogger(__name__)
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.handlers.runner"))
 
 LOOKUP_S = 5.0
 """The longest that the count delays the start."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from typing import TYPE_CHECKING
 
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.engine.groups.renames import find_new_name
@@ -12,7 +13,7 @@ from redbroker.engine.groups.renames import find_new_name
 if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
 
-log = logging.getLogger(__name__)
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.handlers.runner"))
 
 LOOKUP_S = 5.0
 """The longest that this delays the start."""

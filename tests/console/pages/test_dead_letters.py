@@ -29,6 +29,8 @@ from tests.support.servers import wait_until
 
 CAUSES = ("ValueError: There is no address for order {}", "KeyError: 'customer'")
 
+CORRECTED_HEADERS = {"trace": b"abc", "rb-corrected-from": b"orders/0/7/1700000000000"}
+
 
 async def fill(connection: Connection, count: int = 8, failed_ms: int = 1_790_000_000_000) -> None:
     """Create dead letters of `orders` in `orders.dlq`: three of four have the first cause."""
@@ -82,7 +84,7 @@ def test_links_lead_to_the_cause_and_the_form_resends_a_corrected_letter(site: S
     assert site.run(orders) == []
     browser.submit(button, value='{\r\n"customer": "ann"}')
     assert "1 dead letter resent" in browser.text
-    assert site.run(orders) == [(b'{\n"customer": "ann"}', {"trace": b"abc"})]
+    assert site.run(orders) == [(b'{\n"customer": "ann"}', CORRECTED_HEADERS)]
 
 
 @pytest.mark.long
@@ -113,7 +115,7 @@ def test_a_person_finds_out_why_letters_failed_and_resends_a_corrected_one(site:
     assert tab.locator("h1").inner_text() == "1 dead letter resent"
     tab.reload()  # the browser sends the form again
     assert tab.locator("h1").inner_text() == "0 dead letters resent"
-    assert site.run(orders) == [(b'{\n"order": 7, "customer": "ann"}', {"trace": b"abc"})]
+    assert site.run(orders) == [(b'{\n"order": 7, "customer": "ann"}', CORRECTED_HEADERS)]
 
 
 def test_new_dead_letters_are_a_problem_until_they_are_resent(site: Site) -> None:

@@ -35,12 +35,13 @@ CHANGE_NOTHING = {
     "acl list", "cluster status", "console", "consume", "dev", "dlq list", "dlq show", "doctor", "group describe",
     "group list", "lag", "memory", "mirror status", "queue describe", "queue jobs", "queue list", "quota list", "size",
     "streams describe", "streams list", "tier check", "tier status", "topic describe", "topic list",
-    "transaction describe", "transaction list", "user list", "version", "voter", "worker", "asyncapi",
+    "transaction describe", "transaction list", "user list", "version", "voter", "worker", "asyncapi", "trace",
     "outbox discard", "outbox list", "outbox move", "outbox retry",  # they change only the database of a service
 }  # fmt: skip
 IN_OTHER_TESTS = {
     "run",  # test_apps_leave_notes_too
     "acl add", "acl remove", "quota remove", "quota set", "user create", "user delete",  # tests/broker/test_audit.py
+    "dlq dismiss",  # tests/cli/test_dlq_dismiss.py
     "group rerun",  # tests/operations/dead_letters/test_reruns.py
     "queue delete", "queue empty",  # tests/admin/test_effects.py
     "queue pause", "queue resume", "queue run",  # tests/admin/test_queues.py
@@ -58,7 +59,11 @@ CHANGES = {
     "config --set log.retention.ms=2d": ["change configs log.retention.ms=172800000 "],
     "cluster config --set num_partitions=3": ["change configs num.partitions=3 "],
     "group seek billing --topic orders --to start --yes": ["move offsets billing 2 orders:0=0 orders:1=0"],
-    "group rename billing bills --yes": ["move offsets bills 2 orders:0=0 orders:1=0", "rename group billing bills"],
+    "group rename billing bills --yes": [
+        "move offsets bills 2 orders:0=0 orders:1=0",
+        "store rename billing bills",
+        "rename group billing bills",
+    ],
     "group delete billing --yes": ["delete group billing"],
     "transaction abort shop --yes": ["abort transaction shop"],
     "topic delete orders --yes": ["delete topic orders"],
