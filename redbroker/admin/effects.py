@@ -239,6 +239,9 @@ def _describe_impact(
         if work["cancelled"]:
             jobs += f", and up to {work['cancelled']:,} cancelled ones"
         yield f"The workers of {owner} run all jobs again that are still in the topic: {jobs}."
+    elif change == "delete group" and kind == "retries" and impact.repeated:
+        records = _format_count(impact.repeated, "finished or moved retry record", topic)
+        yield f"If a service uses the name {owner} again, it repeats {records}."
     elif impact.repeated:
         finished_noun = noun.removeprefix("un")  # "unfinished job" becomes "finished job"
         exception = ", except cancelled ones with `result=`" if kind == "jobs" else ""

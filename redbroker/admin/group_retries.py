@@ -10,6 +10,7 @@ from redbroker.admin import topics
 from redbroker.admin.effects import load_work
 from redbroker.admin.groups import delete_groups, load_offsets, require_deletable
 from redbroker.admin.lookups import find_topic
+from redbroker.admin.reports import catalog
 from redbroker.base.errors import UsageError
 from redbroker.base.retry_topics import list_retry_stems, read_retry_source
 from redbroker.base.units import format_count
@@ -57,6 +58,21 @@ async def count_own_retries(cluster: Cluster, groups: Collection[str]) -> dict[s
         if all(kind == "retries" and owner in groups for kind, owner in all_work):
             waiting_counts[name] = max((work["open"] for work in all_work.values()), default=0)
     return waiting_counts
+
+
+async def describe_hidden_retries(cluster: Cluster, group: str) -> list[str]:
+    """Return a warning for each topic of a group whose retries wait where the caller cannot see or delete them."""
+    sources = {partition.topic for partition in await load_offsets(cluster, group)}
+    visible_names = set(filter(cluster.caller.sees_topic, cluster.get_topics()))
+    warnings = []
+    for source in sorted(sources & visible_names):
+        counts = await cluster.load_report(catalog.GROUP_HIDDEN_RETRIES, group, topic=source)
+        if hidden_count := sum(count for name, count in counts.items() if name not in visible_names):
+            warnings.append(
+                f"Group {group} has {format_count(hidden_count, 'waiting retry record')} of {source} in retry topics"
+                " that you may not see. These topics stay. Fix: let an administrator rename or delete the group."
+            )
+    return warnings
 
 
 async def delete_groups_with_retry_topics(cluster: Cluster, groups: Sequence[str], *, lost_max: int = 0) -> list[str]:

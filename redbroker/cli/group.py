@@ -28,6 +28,7 @@ from redbroker.cli.shared import (
     confirm,
     print_note,
     run_with_cluster,
+    warn,
     warn_of_effects,
 )
 from redbroker.operations.names import check_unquoted
@@ -273,6 +274,10 @@ async def _check_deletion(cluster: Cluster, names: list[str], *, with_retry_topi
         with suppress(KafkaError):  # a failed offer must not prevent the deletion
             if kept_topics := await group_retries.count_own_retries(cluster, names):
                 print_note(f"without --retry-topics, these topics stay: {', '.join(kept_topics)}")
+    for name in names:
+        with suppress(KafkaError):  # a failed warning must not prevent the deletion
+            for warning in await group_retries.describe_hidden_retries(cluster, name):
+                warn(escape_controls(warning).removesuffix("."))
     for name in deleted_topics:
         await warn_of_effects(cluster, "delete topic", name)
     for name in names:

@@ -237,7 +237,7 @@ def test_retries_dead_letters_and_streams_are_counted(site: Site) -> None:
         "topic delete unpaid": "Queue bills loses 1 dead letter of unpaid.",
         "topic trim orders.billing.retry-1 --before 3": "Group billing loses 1 unfinished retry record of",
         "group seek billing --to end -t orders.billing.retry-1": "Group billing skips 3 unfinished retry records of",
-        "group delete billing": "Group billing runs 2 finished retry records of orders.billing.retry-1 again.",
+        "group delete billing": "uses the name billing again, it repeats 2 finished or moved retry records of",
         "topic delete lines": "The stream application words loses 2 unread records of lines.",
         "topic config mails.high --unset retention.ms": "retention.ms=604800000 deletes 0 of them now",
         "topic config mails.high --set retention.bytes=1": "1 unfinished job of mails.high. retention.bytes=1 deletes",

@@ -219,3 +219,64 @@ def test_a_dead_letter_of_the_old_name_belongs_to_the_new_group(teams: Teams, wa
     run.out(f"dlq resend {topic}.dlq --all --only-failed-group --yes")
     assert run.out(f"consume {choose_retry_topic(topic, new, 0)}").count("order") == 1
     assert run.json(f"group describe {new}")["lag"] == 1
+
+
+def fail_on_one_record(teams: Teams, topic: str, group: str) -> None:
+    """Let a group make a dead letter of a record whose key is the name of its topic."""
+
+    async def run_service() -> None:
+        app = RedBroker(teams.storage.url)
+
+        @app.topic(topic, key=str, value=str, partitions=1).subscribe(group=group, dlq=f"{topic}.dlq")
+        async def fail(value: str) -> None:
+            raise ValueError("declined")
+
+        async with app:
+            await app.send(topic, "order", key=topic)
+            await until(lambda: app.health()["subscriptions"][0]["dead"])
+
+    asyncio.run(run_service())
+
+
+def test_a_renamed_group_gets_no_second_name(teams: Teams) -> None:
+    prepare(teams, "twice", "one")
+    teams.redis.out("group rename one typo --yes")
+    assert "redbroker group rename typo two" in teams.redis.error("group rename one two --yes")
+    assert teams.redis.json("group rename typo two --yes")["retries"] == 2
+
+
+@pytest.mark.parametrize("way", ["redis", "login"])
+def test_a_repair_that_was_moved_and_then_deleted_is_not_done(teams: Teams, way: str) -> None:
+    run: Commands = teams.redis if way == "redis" else teams.user("alice")
+    topic = f"a.lost-{way}"
+    fail_on_one_record(teams, topic, f"{topic}-old")
+    run.out(f"dlq resend {topic}.dlq --all --only-failed-group --yes")
+    run.out(f"group rename {topic}-old {topic}-new --yes")
+    run.out(f"group delete {topic}-new --retry-topics --yes")
+    assert re.search(f"{topic}-old +resent", run.out(f"trace {topic}"))
+    run.out(f"topic trim {choose_retry_topic(topic, f'{topic}-old', 0)} --before 1 --yes")
+    assert re.search(f"{topic}-old +resent", run.out(f"trace {topic}"))
+
+
+def test_after_an_ended_rename_the_trace_claims_nothing_for_either_group(teams: Teams) -> None:
+    fail_on_one_record(teams, "ended", "before")
+    teams.redis.out("group rename before after --yes")
+    teams.redis.out("group seek before --topic ended --to 0 --yes")
+    teams.redis.out("group delete before --yes")
+    trace = teams.redis.out("trace ended")
+    assert re.search("after +unknown", trace)
+    assert "The group no longer exists." in trace
+    assert "--only-failed-group" not in trace
+
+
+def test_a_deletion_warns_of_retries_that_the_user_cannot_see(teams: Teams) -> None:
+    retry_topic = prepare(teams, "b.feed", "a.blind")
+    teams.user("admin").out("acl add alice -o read --topic b.feed")
+    result = teams.user("alice")("group delete a.blind --retry-topics --yes")
+    assert "has 2 waiting retry records of b.feed" in result.err
+    assert retry_topic in list_names(teams)
+
+
+def test_only_a_topic_with_dead_letters_can_be_dismissed(teams: Teams) -> None:
+    fail_on_one_record(teams, "plain", "picky")
+    assert "plain is no dead-letter topic" in teams.redis.error("dlq dismiss plain --all --yes")

@@ -69,6 +69,8 @@ class ProgressRow(TypedDict):
     """Whether it may be a group of `subscribe`, to which a record can be sent alone."""
     commits: list[tuple[str, int, int]]
     """Topic, partition and offset, also in its retry topics. In a response of a worker, each is a list."""
+    skipped_ends: list[tuple[int, int]]
+    """Partition and offset at which it began because of a rename that has ended."""
     has_hidden_retries: bool
     """Whether the reader may not read one of its retry topics."""
     dead_letter_topic: str | None
@@ -86,6 +88,8 @@ class Progress(TypedDict):
     """Whether the reader has the permission to read topics of any name."""
     visible_groups: list[str]
     """Those of the option `groups` that the reader may see, whether they exist or not."""
+    missing_groups: list[str]
+    """Those of `visible_groups` that do not exist."""
 
 
 async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
@@ -107,10 +111,12 @@ async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
         ):
             rows += group_rows
     asked_groups = _parse_groups(request.options.get("groups", "[]"))
+    visible_groups = [name for name in asked_groups if request.sees_group(name)]
     return {
         "rows": rows,
         "reads_all_topics": request.allows(Permission.READ_TOPIC, "*"),
-        "visible_groups": [name for name in asked_groups if request.sees_group(name)],
+        "visible_groups": visible_groups,
+        "missing_groups": sorted(set(visible_groups) - set(names)),
     }
 
 
@@ -163,6 +169,9 @@ async def _load_consumer_rows(
     commits = await engine.offsets.fetch(name)
     read_topics = {partition.topic for partition in commits}
     read_topics |= {key.rpartition(":")[0] for key in find_partition_owners(group)}
+    if read_topics.isdisjoint(topic.name for topic in topics):
+        return []
+    skipped_ends = await engine.renames.load_skipped_ends(name)
     rows: list[ProgressRow] = []
     for topic in topics:
         if topic.name not in read_topics:
@@ -183,6 +192,7 @@ async def _load_consumer_rows(
                 "is_paused": False,
                 "takes_reruns": group.type == "consumer" and await get_application_store(engine).read(name) is None,
                 "commits": offsets,
+                "skipped_ends": [(key.partition, end) for key, end in skipped_ends.items() if key.topic == topic.name],
                 "has_hidden_retries": len(readable_topics) < len(retry_topics),
                 "dead_letter_topic": None,
                 "is_dead_letter_topic_missing": False,
@@ -218,6 +228,7 @@ async def _load_share_row(
         "is_paused": engine.topics.configs.is_paused(name),
         "takes_reruns": False,
         "commits": [],
+        "skipped_ends": [],
         "has_hidden_retries": False,
         "dead_letter_topic": dead_letter_topic,
         "is_dead_letter_topic_missing": bool(dead_letter_topic and engine.topics.get(dead_letter_topic) is None),

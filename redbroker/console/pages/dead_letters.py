@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any
@@ -18,6 +17,7 @@ from redbroker.console.previewing import PreviewCluster
 from redbroker.console.rendering import render_page
 from redbroker.console.values import TEXT_CHARS, display_bytes, indent_json
 from redbroker.operations.dead_letters.letters import (
+    USUAL_DEAD_LETTER_TOPIC,
     DeadLetter,
     count_by_state,
     find_dead_letter_topics,
@@ -44,7 +44,6 @@ if TYPE_CHECKING:
 
 TOPICS_MAX = 100
 TOPICS_AT_ONCE = 100
-USUAL_DEAD_LETTER_TOPIC = re.compile(r"(?i)dlq|dlt|dead|fail|error")
 RECENT_MAX = 1_000
 """How many dead letters are read for the causes."""
 RECENT_S = 1.5

@@ -13,7 +13,7 @@ from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin.effects import describe_effects
-from redbroker.admin.group_retries import count_own_retries, delete_groups_with_retry_topics
+from redbroker.admin.group_retries import count_own_retries, delete_groups_with_retry_topics, describe_hidden_retries
 from redbroker.admin.groups import (
     Move,
     apply_plan,
@@ -226,8 +226,10 @@ async def show_delete(request: Request) -> Response:
     committed_rows = [row for row in group["partitions"] if row["committed"] is not None]
     visible_rows = [row for row in committed_rows if user.sees_topic(row["topic"])]
     retry_topics: dict[str, int] = {}
+    hidden_retries: list[str] = []
     with suppress(KafkaError):  # a failed offer must not prevent the deletion
         retry_topics = await count_own_retries(cluster, [name])
+        hidden_retries = await describe_hidden_retries(cluster, name)
     return render_page(
         request,
         "groups/group_delete.html",
@@ -237,7 +239,7 @@ async def show_delete(request: Request) -> Response:
         lag=sum(row["lag"] for row in visible_rows),
         others=len(visible_rows) < len(committed_rows),
         blocked=blocking_reason,
-        effects=await describe_effects(cluster, "delete group", name),
+        effects=[*await describe_effects(cluster, "delete group", name), *hidden_retries],
         retry_topics=retry_topics,
         may_delete_topics=all(user.may_change(Permission.DELETE_TOPIC, topic) for topic in retry_topics),
     )

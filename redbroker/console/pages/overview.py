@@ -23,7 +23,6 @@ from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user
 from redbroker.console.forms import read_form
 from redbroker.console.pages.counts import correct_message_counts
-from redbroker.console.pages.dead_letters import USUAL_DEAD_LETTER_TOPIC
 from redbroker.console.pages.problems import (
     Master,
     Verdict,
@@ -38,7 +37,11 @@ from redbroker.console.rendering import render_page
 from redbroker.engine.health.losses import SHOWN_DAYS, Loss
 from redbroker.engine.quorum.overview import Overview
 from redbroker.engine.quorum.overview import read_overview as voters_overview
-from redbroker.operations.dead_letters.letters import count_dead_letters, find_dead_letter_topics
+from redbroker.operations.dead_letters.letters import (
+    USUAL_DEAD_LETTER_TOPIC,
+    count_dead_letters,
+    find_dead_letter_topics,
+)
 from redbroker.operations.doctor.exposure import find_expiring_certificates
 from redbroker.operations.doctor.findings import Finding, group_alike_findings
 from redbroker.operations.doctor.quorum_health import STOPPED, Health, assess_health

@@ -84,6 +84,7 @@ async def show_resend_preview(request: Request) -> Response:
         group_targets=group_targets,
         # Only its queue reads the topic of a job, so there is nothing to choose.
         offers_groups=any(route.topic != route.source for route in count_by_route),
+        has_other_source=any(dead_letter.source != dead_letter.history.topic for dead_letter in own_letters),
         refused=refused.most_common(),
         waiting=counts["open"],
         complete=is_complete,

@@ -1,7 +1,8 @@
 """Which groups were renamed: a hash in Redis, with the new name and the copied offsets by the old name.
 
-A rename outlives the old group, because dead letters and the rows of inboxes keep its name. It holds while the old name
-has no members and has not moved from the copied offsets, and while the group with the newest name exists.
+A rename outlives the old group, because dead letters and the rows of inboxes keep its name. It ends for good when the
+old name gets a member or moves from the copied offsets, or when the group with the newest name is deleted. An ended one
+stays stored while its new group exists, because its offsets say which records that group has never read.
 """
 
 from __future__ import annotations
@@ -16,11 +17,14 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.storage import parse_hash
+from redbroker.machines.assigned_group import AssignedGroup
+from redbroker.machines.classic_types import ClassicGroup
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.groups import Groups
     from redbroker.engine.groups.offsets import Offsets
     from redbroker.engine.storage import Storage
+    from redbroker.machines.group import Group
 
 RENAMES_MAX = 1_000
 
@@ -36,6 +40,9 @@ class Rename(TypedDict):
 class _Entry(NamedTuple):
     new: str
     offsets: Mapping[TopicPartition, int]
+    epoch: int
+    """That of the old group at the rename, or 0 once it is deleted. It changes when a member joins."""
+    has_ended: bool = False
 
     @property
     def topics(self) -> set[str]:
@@ -71,6 +78,14 @@ class Renames:
         existing_names = {name for name, group in zip(new_names, groups, strict=True) if group is not None}
         return [rename for rename in renames if rename["new"] in existing_names]
 
+    async def load_skipped_ends(self, group: str) -> dict[TopicPartition, int]:
+        """Return the offsets at which a group began because of a rename that has ended."""
+        ends: dict[TopicPartition, int] = {}
+        for old, entry in (await self._load_entries()).items():
+            if entry.new == group and await self._has_run_again(old, entry):
+                ends.update(entry.offsets)
+        return ends
+
     async def store(self, old: str, new: str) -> None:
         """Store that `new` continues for `old`, in the topics in which both have the same offsets. Raises if none.
 
@@ -78,11 +93,11 @@ class Renames:
         """
         old_commits = await self._offsets.fetch(old)
         new_commits = await self._offsets.fetch(new)
-        offsets = [
-            (*partition, commit.offset)
+        offsets = {
+            partition: commit.offset
             for partition, commit in old_commits.items()
             if partition in new_commits and new_commits[partition].offset == commit.offset
-        ]
+        }
         if old == new or not offsets:
             raise KafkaError(
                 ErrorCode.INVALID_REQUEST, f"Group {new} lacks the offsets of {old}. Fix: rename it again."
@@ -90,11 +105,11 @@ class Renames:
         if await self.forget_ended() >= RENAMES_MAX:
             message = f"{RENAMES_MAX} renames are stored. Fix: delete renamed groups that you no longer need."
             raise KafkaError(ErrorCode.POLICY_VIOLATION, message)
-        await self._storage.call(self._key, "HSET", self._key, old, orjson.dumps({"to": new, "offsets": offsets}))
+        await self._store_entry(old, _Entry(new, offsets, _get_epoch(await self._groups.get(old))))
         await self._storage.call(self._key, "HDEL", self._key, new)  # a group can get an earlier name back
 
     async def forget_ended(self) -> int:
-        """Delete the renames that no longer hold, and return how many remain.
+        """Store which renames have ended, delete those without a new group, and return how many remain.
 
         Call this before and after groups are deleted. Otherwise a rename would hold again when the old group has lost
         its newer offsets, or when an unrelated group gets the new name.
@@ -103,29 +118,51 @@ class Renames:
         if not stored:
             return 0
         old_names = {rename["old"] for rename in await self.load()}
-        for name in stored.keys() - old_names:
-            await self._storage.call(self._key, "HDEL", self._key, name)
-        return len(old_names)
+        remaining_count = len(stored)
+        for old, entry in stored.items():
+            if old in old_names:
+                if entry.epoch and await self._groups.get(old) is None:
+                    await self._store_entry(old, entry._replace(epoch=0))
+            elif await self._groups.get(entry.new) is None:
+                await self._storage.call(self._key, "HDEL", self._key, old)
+                remaining_count -= 1
+            elif not entry.has_ended:
+                await self._store_entry(old, entry._replace(has_ended=True))
+        return remaining_count
+
+    async def _store_entry(self, old: str, entry: _Entry) -> None:
+        offsets = [(*partition, offset) for partition, offset in entry.offsets.items()]
+        fields = {"to": entry.new, "offsets": offsets, "epoch": entry.epoch, "ended": entry.has_ended}
+        await self._storage.call(self._key, "HSET", self._key, old, orjson.dumps(fields))
 
     async def _load_entries(self) -> dict[str, _Entry]:
         entries = {}
         for old, value in parse_hash(await self._storage.call(self._key, "HGETALL", self._key)).items():
             fields = orjson.loads(value)
             offsets = {TopicPartition(topic, partition): offset for topic, partition, offset in fields["offsets"]}
-            entries[old] = _Entry(fields["to"], offsets)
+            entries[old] = _Entry(fields["to"], offsets, fields["epoch"], fields["ended"])
         return entries
 
     async def _has_run_again(self, old: str, entry: _Entry) -> bool:
-        """Return whether a renamed group has members, or other offsets than it had at its rename."""
+        """Return whether a renamed group has had members since its rename, or has other offsets than it had then."""
+        if entry.has_ended:
+            return True
         group = await self._groups.get(old)
         if group is None:
             return False
-        if group.members:
+        if group.members or _get_epoch(group) != entry.epoch:
             return True
         commits = await self._offsets.fetch(old)
         return any(
             entry.offsets.get(partition, commit.offset) != commit.offset for partition, commit in commits.items()
         )
+
+
+def _get_epoch(group: Group | None) -> int:
+    """Return the number that a group raises whenever its members change."""
+    if isinstance(group, ClassicGroup):
+        return group.generation
+    return group.epoch if isinstance(group, AssignedGroup) else 0
 
 
 def _follow(entries: Mapping[str, _Entry], name: str, topic: str) -> str:

@@ -12,8 +12,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import UsageError
 from redbroker.operations.dead_letters.lease import hold_lease
-from redbroker.operations.dead_letters.letters import DeadLetter, Span, generalize_cause, load_marks, read_dead_letters
+from redbroker.operations.dead_letters.letters import (
+    USUAL_DEAD_LETTER_TOPIC,
+    DeadLetter,
+    Span,
+    generalize_cause,
+    load_marks,
+    read_dead_letters,
+    resolve_newest_span,
+)
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -52,10 +61,23 @@ def has_in_cause(dead_letter: DeadLetter, part: str) -> bool:
     return part in cause or part in generalize_cause(cause)
 
 
+async def _require_dead_letter_topic(cluster: Cluster, topic: Topic) -> None:
+    """Raise `UsageError` if neither the name of a topic nor its newest records show that it is for dead letters."""
+    if USUAL_DEAD_LETTER_TOPIC.search(topic.name):
+        return
+    starts, ends = await resolve_newest_span(cluster, topic, CHUNK_SIZE)
+    if starts == ends:
+        return
+    async for _ in read_dead_letters(cluster, topic, (starts, ends)):
+        return
+    raise UsageError(f"{topic.name} is no dead-letter topic; see `redbroker dlq list`")
+
+
 async def preview_dismissal(
     cluster: Cluster, topic: Topic, span: Span, is_selected: Callable[[DeadLetter], bool]
 ) -> DismissPreview:
     """Read the dead letters in `span`, and count those that `dismiss` would mark."""
+    await _require_dead_letter_topic(cluster, topic)
     starts, ends = span
     marks = await load_marks(cluster, topic)
     preview = DismissPreview()
@@ -79,6 +101,7 @@ async def dismiss(
     """
     cluster = sender.cluster
     topic = sender.topic
+    await _require_dead_letter_topic(cluster, topic)
     starts, ends = span
     now_s = asyncio.get_running_loop().time
     deadline_s = now_s() + seconds_max

@@ -150,6 +150,9 @@ class _RetryMover:
         for result in await asyncio.gather(*sends, return_exceptions=True):
             if isinstance(result, BaseException):
                 raise result
+        if own_records:
+            # Without the mark, a trace would take a moved retry for one that the old group has handled.
+            await self._sender.mark_resent([(partition, record.offset) for partition, record in own_records])
         await self._commit({partition: record.offset + 1 for partition, record in chunk})
         return len(own_records)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -9,7 +10,7 @@ from redbroker.admin.counts import count_records_between
 from redbroker.admin.group_retries import RetryTopic, list_retry_topics
 from redbroker.admin.groups import load_offsets
 from redbroker.admin.lookups import find_topic, quote_name
-from redbroker.admin.renames import load_visible_renames
+from redbroker.admin.renames import describe_rename, load_visible_renames
 from redbroker.admin.reports import catalog
 from redbroker.admin.topics import load_all_bounds, require_creatable
 from redbroker.base.errors import UsageError
@@ -79,6 +80,7 @@ async def plan_rename(cluster: Cluster, old: str, new: str, *, retries_only: boo
         return RenamePlan(old, new, offsets={}, moves=moves)
     if not offsets:
         raise UsageError(f"group {quote_name(old)} has no committed offsets, so its new name needs none")
+    await _require_not_renamed(cluster, old, new)
     await _require_unused(cluster, old, new, new_offsets, offsets)
     return RenamePlan(old, new, offsets, moves)
 
@@ -163,6 +165,14 @@ async def _plan_moves(
             await require_creatable(cluster, [target])
         moves.append(RetryMove(retry_topic.name, target, record_count))
     return moves
+
+
+async def _require_not_renamed(cluster: Cluster, old: str, new: str) -> None:
+    """Raise if another group than `new` continues the work of `old`. It would lose what it has inherited."""
+    for rename in await load_visible_renames(cluster):
+        if rename["old"] == old and rename["new"] != new:
+            command = shlex.join(["redbroker", "group", "rename", rename["new"] or "ITS_NAME", new])
+            raise UsageError(f"{describe_rename(old, rename['new'])} Fix: rename that group: {command}")
 
 
 async def _require_unused(

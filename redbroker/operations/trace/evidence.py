@@ -43,6 +43,10 @@ ROUNDS_MAX = 3
 NO_MEMBERS = "No process of this group runs."
 HIDDEN_FAILURES = "You may not read all topics with the retries and dead letters of this group."
 DELETED_RETRIES = "Retries of this group were deleted before it had finished them, or just now."
+UNCLAIMED_RETRIES = (
+    "Retries were deleted from a topic in which this group has no offset. They were unfinished, or belonged to an"
+    " earlier group with this name."
+)
 
 
 @dataclass(slots=True)
@@ -61,6 +65,8 @@ class Evidence:
     """By original, the newest record that was sent in its place with a corrected value."""
     visible_groups: set[str] = field(default_factory=set)
     """The groups that the Kafka login may see, of those that a copy names."""
+    missing_groups: set[str] = field(default_factory=set)
+    """Those of `visible_groups` that do not exist."""
 
 
 async def load_evidence(cluster: Cluster, found_copies: Sequence[Copy], may_read: Callable[[str], bool]) -> Evidence:
@@ -76,24 +82,41 @@ async def load_evidence(cluster: Cluster, found_copies: Sequence[Copy], may_read
         evidence = next_round.evidence
         if not next_round.needs_another:
             break
+    evidence.copies = await _drop_moved_retries(cluster, evidence.copies)
     evidence.copies = separate_forwarded(evidence.copies, evidence.progress)
     for copy in sorted([*evidence.copies, *reader.corrections], key=lambda copy: copy.record.timestamp):
         if original := find_corrected_original(copy):
             evidence.corrections[original] = copy
     evidence.copies = merge_renamed_groups(evidence.copies, evidence.progress, renames)
-    evidence.visible_groups = await _load_visible_groups(cluster, evidence)
+    await _load_named_groups(cluster, evidence)
     return evidence
 
 
-async def _load_visible_groups(cluster: Cluster, evidence: Evidence) -> set[str]:
-    """Return the groups that the Kafka login may see, of those that the copies name. Only a worker knows that."""
+async def _drop_moved_retries(cluster: Cluster, copies: Sequence[Copy]) -> list[Copy]:
+    """Return the copies without the retries that a rename has moved. Their group has passed, but not handled them."""
+    retries = [copy for copy in copies if copy.kind == "retry"]
+    names = {copy.position.topic for copy in retries}
+    marks = {
+        name: await load_marks(cluster, topic) for name, topic in list(cluster.get_topics().items()) if name in names
+    }
+    moved_positions = set()
+    for copy in retries:
+        name, partition, offset = copy.position
+        if name in marks and marks[name][partition].get_state(offset) != "open":
+            moved_positions.add(copy.position)
+    return [copy for copy in copies if copy.position not in moved_positions]
+
+
+async def _load_named_groups(cluster: Cluster, evidence: Evidence) -> None:
+    """Fill in `visible_groups` and `missing_groups`. Only a worker knows which groups a Kafka login may see."""
     visible_groups = {group for groups in evidence.progress.values() for group in groups}
     named_groups = {copy.group for copy in evidence.copies if copy.kind in ("retry", "dead letter")}
     for chunk in split_into_chunks(sorted(named_groups - visible_groups), RECORDS_MAX):
         option = orjson.dumps(list(chunk)).decode()
         report = await cluster.load_report(catalog.ALL_GROUPS_PROGRESS, records="[]", groups=option)
         visible_groups.update(report["visible_groups"])
-    return visible_groups
+        evidence.missing_groups.update(report["missing_groups"])
+    evidence.visible_groups = visible_groups
 
 
 def _read_generated_id(copy: Copy) -> str:
@@ -181,6 +204,7 @@ class _Round:
         progress.commits = {(topic, partition): offset for topic, partition, offset in row["commits"]}
         records = {(record["partition"], record["offset"]): record for record in row["records"]}
         progress.share_records = {**progress.share_records, **records}
+        progress.skipped_ends = dict(row["skipped_ends"])
         progress.takes_reruns = row["takes_reruns"]
         if row["is_paused"]:
             progress.idle_reason = "The queue is paused."
@@ -211,10 +235,13 @@ class _Round:
             for partition, log in enumerate(logs):
                 if isinstance(log, KafkaError) or not log.log_start_offset:
                     continue
-                progress.has_deleted_repairs |= topic.name.endswith(".retry-0")
+                if topic.name.endswith(".retry-0") and not progress.has_deleted_repairs:
+                    marks = await load_marks(self._cluster, topic)
+                    progress.has_deleted_repairs = not marks[partition].closed  # a rename marks what it has moved
                 # This retry was not finished in step 2, so its successor can be newer than the reads of step 3.
                 if log.log_start_offset > progress.commits.get((topic.name, partition), 0):
-                    progress.doubt = DELETED_RETRIES
+                    has_offset = (topic.name, partition) in progress.commits
+                    progress.doubt = DELETED_RETRIES if has_offset else UNCLAIMED_RETRIES
                     self.needs_another = True
 
     def _is_visible_but_unreadable(self, name: str) -> bool:

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 NO_DEAD_LETTERS = "It has ended, but may have failed: the group keeps no dead letters."
 NO_PROGRESS = "It has a retry, but the group is deleted, or you may not read the topic of the original."
+NO_GROUP = "The group no longer exists."
+SKIPPED_BY_RENAME = "The group began after this record, with the offsets of a rename that has ended."
 AFTER_REPAIR = "It had failed, and was sent again."
 HANDLED_AGAIN = "The group has handled it again since, but this dead letter is still open."
 
@@ -38,6 +40,8 @@ class GroupProgress:
     """By topic and partition."""
     share_records: Mapping[tuple[int, int], ShareRecordRow] = field(default_factory=dict)
     """By partition and offset."""
+    skipped_ends: Mapping[int, int] = field(default_factory=dict)
+    """By partition, the offset at which it began because of a rename that has ended."""
     takes_reruns: bool = False
     keeps_dead_letters: bool = True
     """False for a share group that finishes a failed record without a copy. A consumer stops at such a record."""
@@ -65,6 +69,8 @@ def decide_outcome(
 
     if newest_open is None and letters:
         outcome = _describe_closed(progress, letters[-1], letter_states[letters[-1].position], deliveries)
+    elif newest_open is None and _is_skipped(progress, deliveries):
+        outcome = Outcome(progress.group, "unknown", detail=SKIPPED_BY_RENAME)
     elif newest_open is None:
         outcome = _describe_finished(progress, deliveries)
     elif newest_open.kind == "dead letter":
@@ -83,7 +89,7 @@ def decide_outcome(
 
 
 def decide_without_progress(
-    group: str, copies: Sequence[Copy], letter_states: Mapping[RecordPosition, DeadLetterState]
+    group: str, copies: Sequence[Copy], letter_states: Mapping[RecordPosition, DeadLetterState], *, exists: bool
 ) -> Outcome:
     """Return what became of a record in a group that has a retry or dead letter of it, but no known offsets."""
     own_copies = [copy for copy in copies if copy.group == group and copy.kind in ("retry", "dead letter")]
@@ -91,7 +97,8 @@ def decide_without_progress(
     if newest.kind == "retry":
         return Outcome(group, "unknown", newest.attempts, newest.error, retry=newest.position, detail=NO_PROGRESS)
     letters = [copy for copy in own_copies if copy.kind == "dead letter"]
-    return decide_outcome(GroupProgress(group, takes_reruns=True), letters, letter_states)
+    outcome = decide_outcome(GroupProgress(group, takes_reruns=exists), letters, letter_states)
+    return outcome if exists else replace(outcome, detail=NO_GROUP)
 
 
 def _choose_repair(progress: GroupProgress, letter: Copy) -> Repair:
@@ -117,6 +124,14 @@ def _is_finished(progress: GroupProgress, copy: Copy) -> bool:
         return offset < progress.commits.get((topic, partition), 0)
     row = progress.share_records.get((partition, offset))
     return row is not None and row["state"] not in ("waiting", "running", "retrying")
+
+
+def _is_skipped(progress: GroupProgress, deliveries: Sequence[Copy]) -> bool:
+    """Return whether all copies lie before the offsets that the group has from a rename that has ended."""
+    return bool(deliveries) and all(
+        copy.kind != "retry" and 0 <= copy.position.offset < progress.skipped_ends.get(copy.position.partition, 0)
+        for copy in deliveries
+    )
 
 
 def _has_repair_after(letter: Copy, deliveries: Sequence[Copy]) -> bool:

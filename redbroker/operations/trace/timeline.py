@@ -105,7 +105,8 @@ def _build_line(copies: Sequence[Copy], evidence: Evidence, sees_group: Callable
     outcomes = [decide_outcome(progress, copies, evidence.letter_states) for progress in groups.values()]
     failed_groups = {copy.group for copy in copies if copy.kind in ("retry", "dead letter")}
     for group in filter(sees_group, (failed_groups & evidence.visible_groups) - groups.keys()):
-        outcomes.append(decide_without_progress(group, copies, evidence.letter_states))  # noqa: PERF401
+        exists = group not in evidence.missing_groups
+        outcomes.append(decide_without_progress(group, copies, evidence.letter_states, exists=exists))
     queue = next((progress.group for progress in groups.values() if progress.kind == "queue"), "")
     if delayed_id and not queue:  # no process of its queue has started yet, so it has no group
         queue = queue_of(origin.topic)

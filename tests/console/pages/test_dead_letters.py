@@ -346,3 +346,22 @@ def test_the_dead_letters_of_a_queue_go_only_to_that_queue(site: Site) -> None:
     assert "1 dead letter sent to mails" in browser.text
     assert "it is for orders, and not for the queue mails" in browser.text
     assert site.run(orders) == []
+
+
+def test_a_resend_to_all_groups_warns_if_the_handler_has_read_another_topic(site: Site) -> None:
+    async def fail_in_dead_letter_topic(connection: Connection) -> None:
+        headers = {
+            "redbroker-attempt": "1",
+            "redbroker-group": "alerter",
+            "redbroker-origin": "orders/0/0/1700000000000",
+            "redbroker-source": "orders.dlq",
+        }
+        async with Admin(connection) as admin, Producer(connection) as producer:
+            await admin.create_topic("alerter.dlq", 1)
+            await producer.send("alerter.dlq", b"order", headers=headers)
+
+    site.run(fill)
+    site.run(fail_in_dead_letter_topic)
+    assert "have failed in another topic" in site.text("/dead-letters/alerter.dlq/resend")
+    assert "does not reach the handler that has failed" in site.text("/dead-letters/alerter.dlq/0/0")
+    assert "have failed in another topic" not in site.text("/dead-letters/orders.dlq/resend")

@@ -78,3 +78,25 @@ async def test_a_rename_needs_the_offsets_and_shows_no_hidden_group(valkey: Serv
         request = ReportRequest(sees_group=lambda name: name == "old", allows=lambda *_: False)
         assert await load_all_renames(cluster.engine, request) == [{"old": "old", "new": "", "topic": "orders"}]
         assert await load_all_renames(cluster.engine, request._replace(sees_group=lambda _: False)) == []
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+async def test_a_service_that_handles_nothing_ends_the_rename_for_good(valkey: Server, is_deleted: bool) -> None:
+    async def run_service() -> None:
+        app = RedBroker(valkey.url)
+
+        @app.topic("orders", value=str, partitions=1).subscribe(group="old")
+        async def handle(value: str) -> None: ...
+
+        async with app:
+            await asyncio.sleep(10)
+
+    async with Connection(valkey.url) as connection:
+        cluster = await create_group(connection, "old")
+        await run_service()
+        await rename(connection, "old", "new")
+        if is_deleted:
+            await delete_groups(cluster, ["old"])
+        assert await load_new_names(connection) == {"old": "new"}
+        await run_service()
+        assert await load_new_names(connection) == {}
