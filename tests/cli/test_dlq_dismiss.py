@@ -11,7 +11,9 @@ import pytest
 from redbroker.operations.dead_letters import dismissing
 from tests.cli.test_dlq import bury, storage, values  # noqa: F401  (fixtures)
 from tests.support.command import as_json, command, failure
+from tests.support.notes import noted
 from tests.support.repetitions import seeds
+from tests.support.servers import Server
 
 # ruff: noqa: F811  (the fixtures are arguments)
 
@@ -93,3 +95,10 @@ def test_a_wrong_command_line_dismisses_nothing(bury: Any, words: tuple[str, ...
     bury(1)
     assert sentence in failure(2, "dlq", "dismiss", "dead", *words)
     assert list_states() == [(False, False)]
+
+
+def test_dismissing_is_audited(bury: Any, storage: Server) -> None:
+    bury(3)
+    noted(storage)
+    as_json("dlq", "dismiss", "dead", "0:0", "0:2", "--yes")
+    assert noted(storage) == ["dismiss dead letters dead 2"]
