@@ -39,6 +39,8 @@ class Script:
     name: str
     source: bytes
     sha: bytes
+    is_joined: bool = False
+    """Whether it runs several calls of the script with its name: see `joined_script`."""
 
 
 @cache
@@ -72,6 +74,17 @@ def script(name: str) -> Script:
     library_sources = [_read_file(library) for library in list_libraries(path)]
     source = "\n".join([*library_sources, *_declare_variables(read_contract(path)), _read_file(path)]).encode()
     return Script(name, source, hashlib.sha1(source).hexdigest().encode())
+
+
+@cache
+def joined_script(name: str) -> Script:
+    """Return a script that runs `lua/<name>.lua` once for each of several calls. See joined_calls.py."""
+    path = LUA / f"{name}.lua"
+    libraries = LUA / "lib" / "joined_calls.lua", *list_libraries(path)
+    library_sources = [_read_file(library) for library in libraries]
+    body = [*_declare_variables(read_contract(path)), _read_file(path)]
+    source = "\n".join([*library_sources, "return run_joined_calls(function()", *body, "end)"]).encode()
+    return Script(name, source, hashlib.sha1(source).hexdigest().encode(), is_joined=True)
 
 
 def _declare_variables(header: dict[str, list[str]]) -> list[str]:

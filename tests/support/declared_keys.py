@@ -57,7 +57,7 @@ def watch(patch: pytest.MonkeyPatch) -> None:
         return call(server, *words)
 
     def watched_prefix(storage: RedisStorage, script: Script, names: tuple[bytes, ...], arguments: int) -> Any:
-        if not (storage.mixes_slots and script.name in MANY_PARTITIONS):
+        if not (storage.mixes_slots and (script.is_joined or script.name in MANY_PARTITIONS)):
             check_slots(script, names)
         return prefix(storage, script, names, arguments)
 

@@ -61,7 +61,7 @@ class Command(PendingReply):
     def may_be_forbidden(self) -> bool:
         """Whether its caller expects that some servers never accept it, and copes with that."""
         if self.prefix is not None:
-            return self.prefix.script.name in SCRIPTS_OF_SEVERAL_SLOTS
+            return self.prefix.script.is_joined or self.prefix.script.name in SCRIPTS_OF_SEVERAL_SLOTS
         head = self.payload if isinstance(self.payload, bytes) else bytes(self.payload[0])
         _argument_count, _name_length, name, _ = head.split(CRLF, 3)
         return name in INSPECTING_COMMANDS

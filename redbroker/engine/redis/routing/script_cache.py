@@ -27,8 +27,8 @@ class ScriptCache:
         return database_script
 
     def add_prefix(self, script: Script, keys: tuple[bytes, ...], argument_count: int, prefix: ScriptPrefix) -> None:
-        """Cache the prefix of a call, unless it has very many keys. A full cache is emptied first."""
+        """Cache the prefix of a call, unless it is joined or has very many keys. A full cache is emptied first."""
         if len(self.prefixes) >= PREFIXES_MAX:
             self.prefixes.clear()
-        if len(keys) <= PREFIX_KEYS_MAX:
+        if len(keys) <= PREFIX_KEYS_MAX and not script.is_joined:
             self.prefixes[script.sha, keys, argument_count] = prefix
