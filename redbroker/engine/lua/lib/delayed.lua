@@ -29,8 +29,12 @@ end
 local function keep_ids(delayed, ids, now)
   local expired = redis.call('ZRANGEBYSCORE', delayed, APPENDED, APPENDED + now - KEPT_MS, 'LIMIT', 0, EXPIRED_MAX)
   if #expired > 0 then redis.call('ZREM', delayed, unpack(expired)) end
+  local score = string.format('%.0f', APPENDED + now)
   local words = {}
-  for i, id in ipairs(ids) do words[2 * i - 1], words[2 * i] = string.format('%.0f', APPENDED + now), id end
+  for i, id in ipairs(ids) do
+    words[2 * i - 1] = score
+    words[2 * i] = id
+  end
   redis.call('ZADD', delayed, unpack(words))
 end
 
@@ -103,11 +107,15 @@ end
 -- key. `members` come from `due_records`, and `offsets` has the offset of each.
 local function remove_due(delayed, delayed_batches, unique, members, offsets, now)
   local ids = {}
+  local fields = {} -- for `unique`: names and values
   for i, member in ipairs(members) do
-    local id, unique_key = string.sub(member, 1, ID), string.sub(member, ID + 1)
-    ids[i] = id
-    if unique_key ~= '' then redis.call('HSET', unique, unique_key, string.format('%s %.0f', id, offsets[i])) end
+    ids[i] = string.sub(member, 1, ID)
+    if #member > ID then
+      fields[#fields + 1] = string.sub(member, ID + 1)
+      fields[#fields + 1] = string.format('%s %d', ids[i], offsets[i])
+    end
   end
+  if #fields > 0 then redis.call('HSET', unique, unpack(fields)) end
   redis.call('ZREM', delayed, unpack(members))
   redis.call('HDEL', delayed_batches, unpack(ids))
   keep_ids(delayed, ids, now)
