@@ -228,3 +228,25 @@ async def test_without_a_provider_only_a_record_with_headers_costs_a_span(monkey
         await t.send("orders", "tea", headers={"baggage": b"tenant=7"})
         await t.advance(1)
         assert await t.sent("invoices") == ["tea None", "tea 7", "late None"]
+
+
+async def test_without_a_provider_the_options_of_a_job_cost_no_span(monkeypatch: pytest.MonkeyPatch) -> None:
+    spans = []
+    monkeypatch.setattr(trace, "get_tracer_provider", trace.ProxyTracerProvider)
+    monkeypatch.setattr(tracing, "get_tracer", lambda api: spans.append(api) or trace.NoOpTracer())
+    app = RedBroker("redis://nowhere.invalid:1")
+    mails = app.queue("mails", value=str)
+    tenants = []
+
+    @mails.worker()
+    async def send(mail: str) -> None:
+        tenants.append(baggage.get_baggage("tenant"))
+
+    async with app.test() as t:
+        await mails.send("first", unique="first", result=True, delay="1s")
+        await t.advance(1)
+        assert tenants == [None]
+        assert not spans
+        await mails.send("second", unique="second", delay="1s", headers={"baggage": b"tenant=7"})
+        await t.advance(1)
+        assert tenants == [None, "7"]

@@ -20,6 +20,7 @@ from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.calls.threads import Threads
 from redbroker.base.error_text import LoggedTracebacks
 from redbroker.client.tracing import has_provider, load_opentelemetry, processing
+from redbroker.jobs.records import RESERVED_HEADERS
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
@@ -89,7 +90,10 @@ class Chain:
             api = self._tracing
             # Without a tracer provider, nothing is recorded. A span is then only needed to pass on a trace from the
             # headers, or to keep the function out of a trace that is current in the calling task.
-            needs_span = api is not None and (batch or record.headers or api.context.get_current() or has_provider(api))
+            may_carry_trace = record.headers and has_sender_headers(record)
+            needs_span = api is not None and (
+                batch or may_carry_trace or api.context.get_current() or has_provider(api)
+            )
             try:
                 if not needs_span:
                     return await work(subject, None)
@@ -133,3 +137,12 @@ class Chain:
     def close(self) -> None:
         """End the threads of functions that are not async."""
         self.threads.close()
+
+
+def has_sender_headers(record: ConsumerRecord) -> bool:
+    """Return whether a record has other headers than those in which the SDK stores the options of a job."""
+    # This runs for each record with headers, and a loop is twice as fast as `any`.
+    for name, _ in record.headers:  # noqa: SIM110
+        if name not in RESERVED_HEADERS:
+            return True
+    return False
