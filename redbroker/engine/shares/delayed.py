@@ -13,10 +13,12 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
+from functools import lru_cache
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.engine.joined_calls import JoinedCalls
 from redbroker.engine.keys import PartitionKeys, ShareKeys
 from redbroker.engine.loads import count_reply
 from redbroker.engine.scripts import script
@@ -32,6 +34,7 @@ ID_CHARACTERS = 16
 UNIQUE_KEY_BYTES_MAX = 1_000
 NEXT_BYTES = 4 << 20
 """One call reads no more values when it has this many bytes."""
+CACHED_PARTITIONS_MAX = 256
 NO_EPOCH = (-1).to_bytes(4, signed=True)
 APPENDED = 10**15
 """Larger than all times: the ids of appended records follow in the key `delayed`."""
@@ -83,6 +86,12 @@ def make_lookup_key(id: str) -> str:
     return f" {id}"
 
 
+@lru_cache(maxsize=CACHED_PARTITIONS_MAX)
+def _build_partition_keys(prefix: str, topic: str, partition: int) -> PartitionKeys:
+    """Return the keys of a partition. They are cached, because each delayed or unique job needs them."""
+    return PartitionKeys(prefix, TopicPartition(topic, partition))
+
+
 def _remove_number(batch: bytes) -> bytes:
     """Return a waiting batch as it was sent, without the number that `lua/lib/delayed.lua` describes."""
     if len(batch) < EPOCH_END:
@@ -130,6 +139,7 @@ class Delayed:
     def __init__(self, shares: Shares, pressure: Pressure) -> None:
         self._pressure = pressure
         self._storage = shares.storage
+        self._calls = JoinedCalls(shares.storage)
         self._write = shares.write
         self._prefix = shares.prefix
 
@@ -230,9 +240,9 @@ class Delayed:
 
     async def begin(self, topic: str, partition: int, offset: int, id: str, unique: str | None = None) -> bool:
         """Record that a member begins to handle a record with a unique key. Return False if it was cancelled."""
-        key = PartitionKeys(self._prefix, TopicPartition(topic, partition)).unique
+        key = _build_partition_keys(self._prefix, topic, partition).unique
         unique_argument = "" if unique is None else f"={unique}"
-        is_cancelled = await self._storage.run(script("begin_unique"), (key,), (id, offset, unique_argument))
+        is_cancelled = await self._calls.run("begin_unique", (key,), (id, offset, unique_argument))
         return not is_cancelled
 
     async def count(self, topic: Topic, partition: int) -> int:
@@ -298,4 +308,4 @@ class Delayed:
         return seconds * 1000 + microseconds // 1000
 
     def _partition_keys(self, topic: Topic, partition: int) -> PartitionKeys:
-        return PartitionKeys(self._prefix, TopicPartition(topic.name, partition))
+        return _build_partition_keys(self._prefix, topic.name, partition)

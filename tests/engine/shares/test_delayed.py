@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import time
 from functools import partial
 
@@ -277,3 +278,26 @@ async def test_an_id_with_another_unique_key_does_not_replace_a_record(engine: E
     assert [(each.unique, each.batch) for each in await engine.delayed.list_waiting(topic, 0, 5)] == [
         ("a", a_record(0))
     ]
+
+
+async def test_records_that_begin_together_share_a_call_and_only_the_cancelled_ones_are_skipped(valkey: Server) -> None:
+    async with Engine.open(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
+        topic = await engine.topics.create("jobs", 1)
+        ids = [new_id() for _ in range(30)]
+        for number, id in enumerate(ids):
+            await add(engine, topic, number, id=id, unique=f"key{number}")
+        assert await engine.log.append_due(topic, 0) == 30
+        assert await Member(engine, topic).next() == [*range(30)]
+
+        async def cancel(number: int) -> bool:
+            return await engine.delayed.cancel(topic, 0, GROUP, f"key{number}", id=new_id()) is not None
+
+        cancelled = {0, 7, 8, 29}
+        for number in cancelled:
+            assert await cancel(number)
+        begins = [engine.delayed.begin("jobs", 0, number, id, f"key{number}") for number, id in enumerate(ids)]
+        valkey.command("CONFIG", "RESETSTAT")
+        assert await asyncio.gather(*begins) == [number not in cancelled for number in range(30)]
+        stats = valkey.command("INFO", "commandstats")
+        assert sum(map(int, re.findall(rb"cmdstat_evalsha:calls=(\d+)", stats))) < 15  # the engine has its own, too
+        assert [number for number in range(30) if await cancel(number)] == []
