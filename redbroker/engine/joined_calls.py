@@ -49,11 +49,13 @@ Call = tuple[Sequence[bytes], Sequence["Argument"], asyncio.Future[Any]]
 class JoinedCalls:
     """Runs scripts as `Storage` does, but with few commands if there are many calls at once.
 
-    On a single server, calls with keys of any slots are joined. Otherwise only those of one slot are.
+    On a single server, calls with keys of any slots are joined. Otherwise only those of one slot are. If calls
+    hardly ever have the same slot, pass `share_slots=False`: where slots cannot be mixed, they are then sent at once.
     """
 
-    def __init__(self, storage: Storage) -> None:
+    def __init__(self, storage: Storage, *, share_slots: bool = True) -> None:
         self._storage = storage
+        self._share_slots = share_slots
         self._waiting: dict[tuple[str, int, int, int, int, int], list[Call]] = {}
         self._was_rejected = False
 
@@ -79,9 +81,10 @@ class JoinedCalls:
         data_bytes: int = 0,
     ) -> asyncio.Future[Any]:
         """Run the script `name`, and wait for replicas. The result is the reply, and how many have acknowledged."""
-        slot = ANY_SLOT if self.mixes_slots else key_slot(keys[0])
+        mixes_slots = self.mixes_slots
+        slot = ANY_SLOT if mixes_slots or not self._share_slots else key_slot(keys[0])
         kind = name, len(keys), len(args), slot, replicas, timeout_ms  # a `CallKind` for each call would be slower
-        if data_bytes > DATA_BYTES_MAX:
+        if data_bytes > DATA_BYTES_MAX or not (mixes_slots or self._share_slots):
             return self._submit(CallKind(*kind), script(name), keys, args)
         loop = asyncio.get_running_loop()
         calls = self._waiting.get(kind)

@@ -52,24 +52,18 @@ def to_state_id(job_id: str) -> str:
 
 def build_delivery(record: ConsumerRecord, member: str, attempt: int) -> JobDelivery:
     """Return what identifies the lock of a member on the record of a job, in this attempt."""
-    return JobDelivery(
-        topic=record.topic,
-        partition=record.partition,
-        offset=record.offset,
-        digest=digest_value(record.value),
-        member=member,
-        attempt=attempt,
-    )
+    value_digest = digest_value(record.value)
+    return JobDelivery(record.topic, record.partition, record.offset, value_digest, member, attempt)
 
 
 def wants_result(record: ConsumerRecord | Record) -> bool:
     """Return whether a job was sent with `result=`."""
-    return any(name == RESULT_HEADER for name, _ in record.headers)
+    return RESULT_HEADER in dict(record.headers)
 
 
 def read_result_keep_ms(record: ConsumerRecord | Record) -> int:
     """Return for how long the result of a job is stored. If its header is empty or invalid, return the default."""
-    header = next((value for name, value in record.headers if name == RESULT_HEADER), None)
+    header = dict(reversed(record.headers)).get(RESULT_HEADER)  # of several, the first one counts
     if not header or not header.isdigit() or len(header) >= 20:  # no 64-bit integer has so many digits
         return TTL_MS
     return min(JOB_WAIT_MS_MAX, int(header) or TTL_MS)
@@ -77,7 +71,7 @@ def read_result_keep_ms(record: ConsumerRecord | Record) -> int:
 
 def is_unique(record: ConsumerRecord) -> bool:
     """Return whether a job was sent with `unique=`."""
-    return any(name == UNIQUE_HEADER for name, _ in record.headers)
+    return UNIQUE_HEADER in dict(record.headers)
 
 
 def read_unique_key(record: ConsumerRecord | Record) -> str:

@@ -24,7 +24,16 @@ async def call_with_retries(
     `setting` as the source of that limit. Pass an empty string if users cannot change it.
     """
     try:
-        async with timeout(None if timeout_s == math.inf else timeout_s):
+        if timeout_s == math.inf:  # this runs several times for each job, so the first try prepares no retries
+            try:
+                return await call()
+            except KafkaError as error:
+                if not error.retriable:
+                    raise
+            backoff = Backoff(BACKOFF_S, BACKOFF_S_MAX)
+            await backoff.sleep()
+            return await backoff.retry(call)
+        async with timeout(timeout_s):
             return await Backoff(BACKOFF_S, BACKOFF_S_MAX).retry(call, within_s=timeout_s)
     except TimeoutError:
         source = f" ({setting})" if setting else ""

@@ -15,12 +15,14 @@ import contextlib
 import hashlib
 import logging
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from itertools import chain
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.timeouts import timeout
+from redbroker.engine.joined_calls import JoinedCalls
 from redbroker.engine.keys import ResultKeys
 from redbroker.engine.loads import count_reply
 from redbroker.engine.scripts import script
@@ -54,7 +56,10 @@ OTHER_JOB = -2
 COPY_WARNING = "%s stores no status or result, because its id %s belongs to another record."
 MayRun = bool | Literal["copy"]
 """Whether an attempt may run. With "copy" it may, but stores nothing: its id belongs to another record."""
-NO_DELIVERY = ("", "", "", 0)
+UNVERIFIED = 0
+VERIFIED = 1
+"""As `verified` of lib/job_delivery.lua: whether the caller has checked a delivery in its partition."""
+NO_DELIVERY = ("", "", "", UNVERIFIED)
 """The arguments of lib/job_delivery.lua with which it checks nothing."""
 LOCK_UNCHANGED = -1
 """As `lock_ms` of change_job.lua: do not change whether the job counts as running."""
@@ -108,6 +113,22 @@ class StoredJob(NamedTuple):
         return self.value is not None or (self.cancel and not self.is_running)
 
 
+@dataclass(slots=True)
+class Change:
+    """A call of the script `operation`, which changes the state of a job.
+
+    The script gets `args`, then its argument `held`, and then `fields`. It keeps the state for at least `keep_ms`, and
+    stores `data_bytes` of the user's data. With a `topic`, the call waits for as many copies as acks=all does there.
+    """
+
+    operation: str
+    args: Sequence[Argument]
+    topic: str = ""
+    fields: Sequence[Argument] = ()
+    keep_ms: int = UNFINISHED_MS
+    data_bytes: int = 0
+
+
 class Results:
     """Stores the states and results of jobs, and waits for them.
 
@@ -126,6 +147,7 @@ class Results:
         deliveries: Deliveries,
     ) -> None:
         self._storage = storage
+        self._calls = JoinedCalls(storage, share_slots=False)
         self._notifications = notifications
         self._prefix = settings.key_prefix
         self._durability = durability
@@ -138,13 +160,8 @@ class Results:
     async def register(self, job_id: str, queue: str, sent: bytes, delay_ms: int, *, topic: str) -> None:
         """Store the state of a new job that can start in `delay_ms`. `sent` is the sender's description of it."""
         args = LOCK_UNCHANGED, delay_ms, UNFINISHED_MS, 0
-        await self._change(
-            job_id,
-            queue,
-            "change_job",
-            lambda id: (*NO_DELIVERY, *args, self._hold_argument(id), "sent", sent),
-            topic=topic,
-        )
+        change = Change("change_job", args, topic, fields=("sent", sent), data_bytes=len(sent))
+        await self._change(job_id, queue, NO_DELIVERY, change)
 
     async def begin(
         self,
@@ -163,9 +180,7 @@ class Results:
         with a `delivery` can return "copy".
         """
         args = attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled
-        reply = await self._change_for(
-            delivery, job_id, queue, "begin_job", lambda id: (*args, self._hold_argument(id))
-        )
+        reply = await self._change_for(delivery, job_id, queue, Change("begin_job", args))
         if reply == OTHER_JOB:
             return "copy"
         return not reply
@@ -191,14 +206,8 @@ class Results:
         """
         args = lock_ms, delay_ms, UNFINISHED_MS, int(is_failing)
         names_and_values = list(chain.from_iterable(fields.items()))
-        reply = await self._change_for(
-            delivery,
-            job_id,
-            queue,
-            "change_job",
-            lambda id: (*args, self._hold_argument(id), *names_and_values),
-            requires_lock=is_failing,
-        )
+        change = Change("change_job", args, fields=names_and_values, data_bytes=sum(map(len, fields.values())))
+        reply = await self._change_for(delivery, job_id, queue, change, requires_lock=is_failing)
         return reply > 0
 
     async def store(
@@ -221,9 +230,8 @@ class Results:
         A `delivery` replaces no result. If the job has ended as cancelled, it stores `if_cancelled` instead of `value`.
         """
         args = value, keep_ms, int(cancelled), if_cancelled
-        await self._change_for(
-            delivery, job_id, queue, "store_result", lambda id: (*args, self._hold_argument(id, keep_ms)), topic=topic
-        )
+        change = Change("store_result", args, topic, keep_ms=keep_ms, data_bytes=len(value))
+        await self._change_for(delivery, job_id, queue, change)
 
     async def cancel(self, job_id: str, if_cancelled: bytes, *, topic: str = "", queue: str = "") -> bool:
         """Cancel a job, or notify the process that runs it. Return False if the job is unknown, or has ended.
@@ -231,15 +239,13 @@ class Results:
         `if_cancelled` is the value to store as the result of the cancelled job.
         """
         args = if_cancelled, UNFINISHED_MS
-        is_cancelled = await self._change(
-            job_id, queue, "cancel_job", lambda id: (*args, self._hold_argument(id)), topic=topic
-        )
+        is_cancelled = await self._change(job_id, queue, (), Change("cancel_job", args, topic))
         return bool(is_cancelled)
 
     async def reopen(self, job_id: str, failed: StoredJob, sent: bytes, *, topic: str) -> None:
         """Reopen a failed job, because its dead letter was sent again. `failed` is its state as read before that."""
-        args = failed.until, sent, UNFINISHED_MS, self._hold_argument(job_id)
-        await self._write(job_id, topic, "reopen_job", *args)
+        args = failed.until, sent, UNFINISHED_MS
+        await self._write(job_id, (), Change("reopen_job", args, topic, data_bytes=len(sent)))
 
     async def read(self, job_id: str, *, brief: bool = False, queue: str = "") -> StoredJob | None:
         """Load all that is stored of a job, or return None if nothing is.
@@ -354,15 +360,7 @@ class Results:
             await self._notifications.wait({key: counter}, required_growth=1, timeout_s=min(left_s, until_check_s))
 
     async def _change_for(
-        self,
-        delivery: JobDelivery | None,
-        job_id: str,
-        queue: str,
-        operation: str,
-        build_args: Callable[[str], Sequence[Argument]],
-        *,
-        topic: str = "",
-        requires_lock: bool = False,
+        self, delivery: JobDelivery | None, job_id: str, queue: str, change: Change, *, requires_lock: bool = False
     ) -> int:
         """Run a script on the state of a job as `_change` does, unless `delivery` may not change that state.
 
@@ -372,19 +370,13 @@ class Results:
         With `requires_lock`, raise INVALID_RECORD_STATE if the delivery has lost its lock.
         """
         if delivery is None:
-            return int(
-                await self._change(job_id, queue, operation, lambda id: (*NO_DELIVERY, *build_args(id)), topic=topic)
-            )
-        delivery_args = delivery.record_name, delivery.digest, f"{delivery.attempt} {delivery.member}"
-
-        async def run(*, verified: bool) -> Any:
-            args = *delivery_args, int(verified)
-            return await self._change(job_id, queue, operation, lambda id: (*args, *build_args(id)), topic=topic)
-
+            return int(await self._change(job_id, queue, NO_DELIVERY, change))
+        record_name = delivery.record_name
+        holder = f"{delivery.attempt} {delivery.member}"
         if delivery.is_overdue and not await self._has_lock(delivery, queue, is_required=requires_lock):
             job = await self.read(job_id, brief=True, queue=queue)
             return int(job is not None and job.cancel)
-        reply = await run(verified=False)
+        reply = await self._change(job_id, queue, (record_name, delivery.digest, holder, UNVERIFIED), change)
         if isinstance(reply, list):  # the state alone does not decide
             record, sent, is_cancelled = reply
             if not await self._has_lock(delivery, queue, is_required=requires_lock):
@@ -392,7 +384,7 @@ class Results:
             if not await self._deliveries.is_of_job(delivery, job_id, queue, record=record, sent=sent):
                 self._warn_of_copy(delivery, job_id)
                 return 1 if is_cancelled else OTHER_JOB
-            reply = await run(verified=True)
+            reply = await self._change(job_id, queue, (record_name, delivery.digest, holder, VERIFIED), change)
         if reply == OTHER_JOB:
             self._warn_of_copy(delivery, job_id)
         return int(reply)
@@ -407,55 +399,38 @@ class Results:
     def _warn_of_copy(self, delivery: JobDelivery, job_id: str) -> None:
         self._copies_log.add("copy", logging.WARNING, COPY_WARNING, delivery.record_name, job_id)
 
-    async def _change(
-        self,
-        job_id: str,
-        queue: str,
-        operation: str,
-        build_args: Callable[[str], Sequence[Argument]],
-        *,
-        topic: str = "",
-    ) -> Any:
-        """Run the script `operation` on the state of a job, and return its reply.
+    async def _change(self, job_id: str, queue: str, delivery_args: Sequence[Argument], change: Change) -> Any:
+        """Run a script on the state of a job, and return its reply. Its first arguments are the queue and the delivery.
 
         If a job of another queue already uses `job_id`, the script runs again with the `second_id` of this job.
-        `build_args` is called with the id in use, and returns the script's arguments after the queue. With a `topic`,
-        wait for as many copies as acks=all does there.
         """
-        reply = await self._write(job_id, topic, operation, queue, *build_args(job_id))
+        first_args = queue, *delivery_args
+        reply = await self._write(job_id, first_args, change)
         if reply != OTHER_QUEUE:
             return reply
-        other_id = second_id(job_id, queue)
-        return await self._write(other_id, topic, operation, queue, *build_args(other_id))
+        return await self._write(second_id(job_id, queue), first_args, change)
 
-    async def _write(self, job_id: str, topic: str, operation: str, *args: Argument) -> Any:
-        """Run a script on the key of a job. Unless `topic` is empty, wait for as many copies as that topic requires.
+    async def _write(self, job_id: str, first_args: Sequence[Argument], change: Change) -> Any:
+        """Run a script on the key of a job, with `first_args` before the arguments of `change`. Return its reply.
 
         Raises REQUEST_TIMED_OUT if the change is stored, but too few replicas have confirmed it.
         """
         key = self._job_key(job_id)
-        if not topic:
-            return await self._storage.run(script(operation), (key,), args)
-        job_topic = self._find_topic(topic)
+        held = self._expiry.track_expiry(key, change.keep_ms)
+        args = *first_args, *change.args, held, *change.fields
+        if not change.topic:
+            return await self._calls.run(change.operation, (key,), args, data_bytes=change.data_bytes)
+        job_topic = self._find_topic(change.topic)
         slot = key_slot(key)
         replicas = self._durability.required_copies(job_topic, slot) - 1
-        reply, acked = await self._storage.run_acked(
-            script(operation), (key,), args, replicas=replicas, timeout_ms=self._timeout_ms
+        reply, acked = await self._calls.run_acked(
+            change.operation, (key,), args, replicas=replicas, timeout_ms=self._timeout_ms, data_bytes=change.data_bytes
         )
         if acked < replicas:
             advice = self._durability.format_copies_advice(job_topic, slot) or "."
             problem = f"only {acked} of {replicas} replicas confirmed it in time{advice}"
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"Job {job_id}: the change is stored, but {problem}")
         return reply
-
-    def _hold_argument(self, job_id: str, keep_ms: int = UNFINISHED_MS) -> int:
-        """Return the argument `held`, which selects how a script expires the key of a job after at least `keep_ms`.
-
-        Normally it is 0, and the script uses the expiry of Redis. It is 1 if Redis could evict keys that have an
-        expiry. Then the script only stores a deadline, and this call registers the key with `Expiry`, which deletes it
-        in time.
-        """
-        return self._expiry.track_expiry(self._job_key(job_id), keep_ms)
 
     def _job_key(self, job_id: str) -> bytes:
         return ResultKeys(self._prefix, job_id).result
