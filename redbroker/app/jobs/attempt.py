@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable
+import contextvars
+from collections.abc import Awaitable, Callable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from redbroker.base.background import TaskSet
@@ -78,26 +79,25 @@ class Attempt:
         )
         return bool(may_run)
 
-    async def run(self, call: Awaitable[T], running_attempts: set[Attempt], *, can_stop: CanStop) -> T:
+    async def run(self, call: Awaitable[T], running_attempts: RunningAttempts, *, can_stop: CanStop) -> T:
         """Await `call`, the call of the job's function, and return its result.
 
-        While the call runs, this attempt is in the set `running_attempts`, so that its stored state is renewed together
-        with the locks.
+        While the call runs, this attempt is in `running_attempts`, so that its stored state is renewed together with
+        the locks.
 
         If the call takes longer than `WATCH_AFTER_S`, a background task watches whether a user cancels the job. It then
         cancels the current task, as soon as `can_stop(task)` says that this would really stop the function.
         """
         task = asyncio.current_task()
-        timer = self._loop.call_later(WATCH_AFTER_S, lambda: self._tasks.start(self._watch_for_cancel(task, can_stop)))
         self._is_running = True
-        running_attempts.add(self)
+        running_attempts.add(self, lambda: self._tasks.start(self._watch_for_cancel(task, can_stop)))
         try:
             return await call
         finally:
             self._is_running = False
-            running_attempts.discard(self)
-            timer.cancel()
-            self._tasks.cancel()
+            running_attempts.remove(self)
+            if self._tasks:
+                self._tasks.cancel()
 
     async def store_returned(self) -> None:
         """Store that the job does not run any more, because the app stops and puts it back into the queue.
@@ -208,3 +208,48 @@ class Attempt:
         # If a thread reported between the end of the loop and the line above, `report` did not start a new task.
         if self._progress is not None and self._progress is not self._stored_progress:
             self.report(self._progress)
+
+
+class RunningAttempts:
+    """The attempts whose function runs now. One timer finds those that have run for `WATCH_AFTER_S`.
+
+    Most jobs end earlier, and a timer for each would take a noticeable part of their time.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._context = contextvars.copy_context()  # the timer must not pass the context of one job on to others
+        self._attempts = set[Attempt]()
+        self._unwatched: dict[Attempt, tuple[float, Callable[[], object]]] = {}  # the oldest first
+        self._has_timer = False
+
+    def __iter__(self) -> Iterator[Attempt]:
+        return iter(self._attempts)
+
+    def add(self, attempt: Attempt, start_watching: Callable[[], object]) -> None:
+        """Add an attempt. Unless it is removed before, `start_watching` is called after `WATCH_AFTER_S`."""
+        due_s = self._loop.time() + WATCH_AFTER_S
+        self._attempts.add(attempt)
+        self._unwatched[attempt] = due_s, start_watching
+        if not self._has_timer:
+            self._set_timer(due_s)
+
+    def remove(self, attempt: Attempt) -> None:
+        """Remove an attempt whose function has ended."""
+        self._attempts.discard(attempt)
+        self._unwatched.pop(attempt, None)
+
+    def _set_timer(self, due_s: float) -> None:
+        self._has_timer = True
+        self._loop.call_at(due_s, self._watch_due_attempts, due_s, context=self._context)
+
+    def _watch_due_attempts(self, timer_s: float) -> None:
+        """Start to watch the attempts that are due, and set the timer for the next one."""
+        self._has_timer = False
+        now_s = max(timer_s, self._loop.time())  # a timer can run a little early
+        for attempt, (due_s, start_watching) in list(self._unwatched.items()):
+            if due_s > now_s:
+                self._set_timer(due_s)
+                return
+            del self._unwatched[attempt]
+            start_watching()

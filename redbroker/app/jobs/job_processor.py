@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.processes.template import TemplateError
-from redbroker.app.jobs.attempt import Attempt, CanStop
+from redbroker.app.jobs.attempt import Attempt, CanStop, RunningAttempts
 from redbroker.app.jobs.job import Job, TryAgain
 from redbroker.app.jobs.job_results import encode_error, encode_result, find_result_type
 from redbroker.app.jobs.reporter import NO_ERROR
@@ -145,7 +145,7 @@ class JobProcessor:
         self._reminders = Reminders(log)
         self._dropped_results_log = RateLimitedLog(log)
         self._last_unknown_job_ms = 0
-        self.running_attempts = set[Attempt]()
+        self.running_attempts = RunningAttempts()
         """The attempts at jobs with `result=` that run now."""
 
     @property

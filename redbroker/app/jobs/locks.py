@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.locked_partition import LockedPartition
@@ -43,7 +43,7 @@ class JobLocks:
         *,
         member_id: str,
         limits: ShareLimits,
-        running_attempts: Collection[Attempt],
+        running_attempts: Iterable[Attempt],
         cancel_task: Callable[[asyncio.Task[None]], None],
     ) -> None:
         self._queue = queue

@@ -22,8 +22,8 @@ if record ~= '' and verified == 0 then
   local is_expected = is_next_attempt and not value and is_own_record(job, record)
   if not is_expected then return ask_partition(job) end
 end
-allow_when_full(result) -- finished jobs leave Redis
 if job.cancel then
+  allow_when_full(result) -- finished jobs leave Redis
   if not value then redis.call('HSET', result, 'value', if_cancelled) end
   expire(result, keep_ms, held)
   announce_free(result)
@@ -35,6 +35,7 @@ if value and string.sub(value, 1, 1) ~= '!' then
 end
 local starts_anew = attempt == '1' or (record ~= '' and job.record and job.record ~= record)
 if value and not starts_anew and record ~= '' then return 0 end -- it has failed, but was not acknowledged
+redis.call('HDEL', result, 'value', 'progress') -- a removal as the first write also has the effect of allow_when_full
 if starts_anew and job.failing then redis.call('HDEL', result, 'failing') end
 if value and starts_anew then
   redis.call('HDEL', result, 'error')
@@ -42,8 +43,11 @@ if value and starts_anew then
     redis.call('HSET', result, 'sent', (string.gsub(job.sent, '"topic":"[^"]*"', '"topic":""', 1)))
   end
 end
-redis.call('HDEL', result, 'value', 'progress')
-if record ~= '' then bind_delivery(result, job, record, digest, holder) end
-redis.call('HSET', result, 'queue', queue, 'attempt', attempt, 'until', string.format('%.0f', clock() + lock_ms))
+local until_ms = string.format('%d', clock() + lock_ms)
+if record == '' then
+  redis.call('HSET', result, 'queue', queue, 'attempt', attempt, 'until', until_ms)
+else
+  bind_delivery(result, job, record, digest, holder, 'queue', queue, 'attempt', attempt, 'until', until_ms)
+end
 expire(result, ttl_ms, held)
 return 0

@@ -12,31 +12,37 @@ local OTHER_JOB = -2 -- the reply if the record only has the id of this job
 
 -- Returns the fields of a job's state by their names. One that is missing is false.
 local function load_job(hash)
-  local job = {}
-  job.queue, job.value, job.cancel, job.sent, job.attempt, job.until_ms, job.record, job.digest, job.holder,
-    job.failing = unpack(redis.call('HMGET', hash,
-      'queue', 'value', 'cancel', 'sent', 'attempt', 'until', 'record', 'digest', 'holder', 'failing'))
-  job.attempt = tonumber(job.attempt or 0)
-  job.until_ms = tonumber(job.until_ms or 0)
-  return job
+  local fields = redis.call('HMGET', hash,
+    'queue', 'value', 'cancel', 'sent', 'attempt', 'until', 'record', 'digest', 'holder', 'failing')
+  return {
+    queue = fields[1], value = fields[2], cancel = fields[3], sent = fields[4],
+    attempt = tonumber(fields[5] or 0), until_ms = tonumber(fields[6] or 0),
+    record = fields[7], digest = fields[8], holder = fields[9], failing = fields[10],
+  }
+end
+
+-- Returns the captures of `pattern`, from the first `name` in the field `sent` on. A search for it would be slower.
+local function match_sent(job, name, pattern)
+  local position = job.sent and string.find(job.sent, name, 1, true)
+  if position then return string.match(job.sent, pattern, position) end
 end
 
 -- Returns whether a record with this digest is another job.
 local function is_other_job(job, record_digest)
   if record_digest == '' then return false end
-  local job_digest = job.digest or string.match(job.sent or '', '"digest":"(%x+)"')
+  local job_digest = job.digest or match_sent(job, '"digest":"', '"digest":"(%x+)"')
   return job_digest ~= nil and job_digest ~= record_digest
 end
 
 -- Returns whether the state shows that this is the record of the job, or names no record.
 local function is_own_record(job, record_name)
   if job.record then return job.record == record_name end
-  local sent = job.sent or ''
-  local topic, partition, offset = string.match(sent, '"topic":"([^"]+)".-"partition":(%d+),"offset":(%-?%d+)')
-  if not topic then return true end
+  local topic = match_sent(job, '"topic":"', '"topic":"([^"]+)"')
+  local partition, offset = match_sent(job, '"partition":', '"partition":(%d+),"offset":(%-?%d+)')
+  if not (topic and partition) then return true end
   if offset ~= '-1' then return record_name == topic .. ':' .. partition .. ':' .. offset end
   -- The job has waited beside the log, so its offset is unknown. It is not in the log before its time.
-  local is_due = tonumber(string.match(sent, '"due_ms":(%d+)') or 0) <= clock()
+  local is_due = tonumber(string.match(job.sent, '"due_ms":(%d+)') or 0) <= clock()
   return is_due and string.match(record_name, '^(.*):') == topic .. ':' .. partition
 end
 
@@ -53,8 +59,9 @@ local function ask_partition(job)
   return {job.record or '', job.sent or '', job.cancel and 1 or 0}
 end
 
--- Stores that the job belongs to this delivery. If its record is a new one, no dead letter of it is on its way.
-local function bind_delivery(hash, job, record_name, record_digest, record_holder)
+-- Stores that the job belongs to this delivery, and any further fields and values. If its record is a new one, no dead
+-- letter of it is on its way.
+local function bind_delivery(hash, job, record_name, record_digest, record_holder, ...)
   if job.failing and job.record ~= record_name then redis.call('HDEL', hash, 'failing') end
-  redis.call('HSET', hash, 'record', record_name, 'digest', record_digest, 'holder', record_holder)
+  redis.call('HSET', hash, 'record', record_name, 'digest', record_digest, 'holder', record_holder, ...)
 end
