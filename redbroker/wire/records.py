@@ -47,6 +47,7 @@ __all__ = [
     "count_records",
     "decode_batch",
     "has_null_keys",
+    "is_control",
     "iter_batch_headers",
     "iter_records",
     "make_corrupt_error",
@@ -146,6 +147,11 @@ def read_header(buf: Buffer) -> BatchHeader:
     if header.length < HEADER_BYTES - LENGTH_END:
         raise make_corrupt_error(f"a record batch whose length field is {header.length}")
     return header
+
+
+def is_control(batch: Buffer) -> bool:
+    """Return whether a stored batch contains a transaction marker. This is faster than `read_header`."""
+    return bool(batch[ATTRIBUTES_AT + 1] & CONTROL)  # the bit is in the second byte
 
 
 def iter_batch_headers(buf: Buffer) -> Iterator[BatchHeader]:

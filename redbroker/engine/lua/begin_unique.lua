@@ -9,10 +9,8 @@
 -- ARGV     id offset unique_key
 -- RETURNS  cancelled
 
-if string.match(redis.call('HGET', unique, id) or '', '^cancelled') then return 1 end
-if unique_key ~= '' then
-  local key_owner = redis.call('HGET', unique, string.sub(unique_key, 2))
-  if key_owner ~= id .. ' ' .. offset then return 0 end
-end
+local state, key_owner = unpack(redis.call('HMGET', unique, id, string.sub(unique_key, 2)))
+if state and string.match(state, '^cancelled') then return 1 end
+if unique_key ~= '' and key_owner ~= id .. ' ' .. offset then return 0 end
 redis.call('HSET', unique, id, 'begun ' .. offset)
 return 0

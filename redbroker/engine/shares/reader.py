@@ -32,8 +32,8 @@ from redbroker.engine.shares.spans import (
     EMPTY_SPAN,
     Span,
     count_records,
+    merge_bounds,
     merge_ranges,
-    merge_spans,
     plan_reads,
     select_batches,
     split_ranges,
@@ -56,6 +56,10 @@ PROBE_S = 5.0
 """How often a partition is asked for due records without a notification, because pub/sub may lose messages."""
 APPEND_RETRY_S = 0.5
 """The delay after an append of delayed records has failed, for example because a replica is missing."""
+DUE_MAX = 200
+"""How many delayed records one call appends at most, as in lua/lib/delayed.lua."""
+APPENDS_MAX = 10
+"""How many calls append the delayed records of a partition before a read."""
 UNREAD_RETRY_MS = 500
 """The delay before records are acquired again that could not be read, for example because the bucket fails."""
 PAUSED_CHECK_S = 0.2
@@ -230,7 +234,7 @@ class ShareReader:
         without_position = [source for source in sources if source.next_offset < 0]
         await self._run_for_all(without_position, results, self._load_position)
         with_due_appends = [source for source in sources if source.append_due_s <= self._now_s()]
-        await self._run_for_all(with_due_appends, results, self._append_due)
+        await self._run_for_all(with_due_appends, results, partial(self._append_due, max_records=max_records))
 
         # A few new records are not read here: `_acquire` reads them in the same round trip in which it locks them.
         to_read = [
@@ -364,14 +368,22 @@ class ShareReader:
             acquired = await source.share.acquire(self._member, ShareLimits(), end=0, max_records=0, begin=first_offset)
             source.next_offset = acquired.next_offset
 
-    async def _append_due(self, source: Source) -> None:
+    async def _append_due(self, source: Source, *, max_records: int) -> None:
         """Append the delayed records of a partition that are due now to its log.
+
+        If many are due, this makes several calls, until the log has `max_records` new records or `APPENDS_MAX` calls
+        are made. So they share one read and one lock, and Redis serves other clients between the calls.
 
         After a success, the partition is due at once, and the reply of its next `acquire` says when to append again. A
         failure is only logged and retried later, so that members can still acquire the records in the log.
         """
+        missing_count = max_records - source.new_count
         try:
-            await self._log.append_due(*source.share.topic_partition)
+            for _ in range(APPENDS_MAX):
+                appended_count = await self._log.append_due(*source.share.topic_partition)
+                missing_count -= appended_count
+                if appended_count < DUE_MAX or missing_count <= 0:
+                    break
         except KafkaError as error:
             log.info("%s: delayed records will be appended later: %s", source.share.partition.name, error)
             source.append_retry_s = self._now_s() + APPEND_RETRY_S
@@ -610,12 +622,13 @@ class ShareReader:
                     batches_by_offset[batch.base_offset] = batch
         batches = [batches_by_offset[offset] for offset in sorted(batches_by_offset)]
 
-        visible_ranges, other_ranges = split_ranges(
-            ranges, [(batch.base_offset, batch.next_offset) for batch in batches]
-        )
+        # Each delayed record has a batch of its own. Without the merge, it would also get a range of its own.
+        batch_bounds = merge_bounds((batch.base_offset, batch.next_offset) for batch in batches)
+        visible_ranges, other_ranges = split_ranges(ranges, batch_bounds)
         # A locked offset without a visible batch is a gap if a read has covered it: for example a marker, or an aborted
         # record. Otherwise it was not read.
-        gaps, unread_ranges = split_ranges(other_ranges, merge_spans(spans))
+        read_bounds = merge_bounds((span.first_offset, span.end) for span in spans)
+        gaps, unread_ranges = split_ranges(other_ranges, read_bounds)
         if older_spans:  # new records alone always fit
             fitting = self._select_fitting(select_batches(visible_ranges, batches), max_bytes)
             visible_ranges, overflow = split_ranges(visible_ranges, fitting)

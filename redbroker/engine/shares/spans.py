@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.engine.log.partitions import split_batches
 from redbroker.engine.log.reading import belongs_to_transaction
-from redbroker.wire.records import read_header
+from redbroker.wire.records import is_control
 
 if TYPE_CHECKING:
     from redbroker.engine.log.log import StoredBatch
@@ -86,9 +86,9 @@ EMPTY_SPAN = Span()
 
 def is_hidden(batch: StoredBatch, aborted: Sequence[AbortedTransaction]) -> bool:
     """Return whether consumers skip a batch: it is a marker, or a part of an aborted transaction."""
-    return read_header(batch.batch).control or any(
-        belongs_to_transaction(batch, transaction) for transaction in aborted
-    )
+    if is_control(batch.batch):
+        return True
+    return bool(aborted) and any(belongs_to_transaction(batch, transaction) for transaction in aborted)
 
 
 def count_records(ranges: Iterable[AcquiredRange]) -> int:
@@ -111,10 +111,10 @@ def plan_reads(ranges: Iterable[AcquiredRange], gap_max: int) -> list[tuple[int,
     return reads
 
 
-def merge_spans(spans: Iterable[Span]) -> list[tuple[int, int]]:
-    """Return the offsets that these spans cover, as sorted `(first, end)` pairs without overlaps."""
+def merge_bounds(bounds: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Sort `(first, end)` pairs of offsets, and merge those that overlap or are adjacent."""
     merged: list[tuple[int, int]] = []
-    for first, end in sorted((span.first_offset, span.end) for span in spans):
+    for first, end in sorted(bounds):
         if merged and first <= merged[-1][1]:
             previous_first, previous_end = merged[-1]
             merged[-1] = previous_first, max(end, previous_end)

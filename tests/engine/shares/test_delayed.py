@@ -14,6 +14,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.shares import reader
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.schedules import Schedule
 from redbroker.settings.config import Settings
@@ -301,3 +302,55 @@ async def test_records_that_begin_together_share_a_call_and_only_the_cancelled_o
         stats = valkey.command("INFO", "commandstats")
         assert sum(map(int, re.findall(rb"cmdstat_evalsha:calls=(\d+)", stats))) < 15  # the engine has its own, too
         assert [number for number in range(30) if await cancel(number)] == []
+
+
+@pytest.mark.parametrize(
+    ("due_count", "max_records", "appended_counts"),
+    [(1, 1000, [1]), (650, 10, [200]), (650, 300, [200, 200]), (650, 1000, [200, 200, 200])],
+)
+async def test_a_read_appends_as_many_due_records_as_it_can_lock(
+    engine: Engine,
+    topic: Topic,
+    monkeypatch: pytest.MonkeyPatch,
+    due_count: int,
+    max_records: int,
+    appended_counts: list[int],
+) -> None:
+    monkeypatch.setattr(reader, "APPENDS_MAX", 3)
+    counts = []
+    append_due = engine.log.append_due
+
+    async def counting(topic: Topic, number: int) -> int:
+        counts.append(await append_due(topic, number))
+        return counts[-1]
+
+    monkeypatch.setattr(engine.log, "append_due", counting)
+    await asyncio.gather(*(add(engine, topic, number) for number in range(due_count)))
+    ann = Member(engine, topic)
+    assert await ann.read(max_records) == []  # its reply says that records are due
+    values = await ann.read(max_records)
+    assert counts == appended_counts
+    assert len(set(values)) == min(max_records, sum(counts))
+    assert counts[0] == min(due_count, reader.DUE_MAX)
+
+
+async def test_records_of_earlier_appends_are_delivered_if_a_later_one_fails(
+    engine: Engine, topic: Topic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    calls = 0
+    append_due = engine.log.append_due
+
+    async def failing(topic: Topic, number: int) -> int:
+        nonlocal calls
+        calls += 1
+        if calls == 2:
+            raise KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS)
+        return await append_due(topic, number)
+
+    monkeypatch.setattr(engine.log, "append_due", failing)
+    await asyncio.gather(*(add(engine, topic, number) for number in range(250)))
+    ann = Member(engine, topic)
+    assert await ann.read(1000) == []
+    first_values = await ann.read(1000)
+    assert len(first_values) == 200
+    assert sorted(first_values + await ann.next()) == [*range(250)]
