@@ -120,6 +120,8 @@ ALL = (
     Measure("jobs_p99", "the same, p99", "ms", 2, at_most=5, baseline="celery"),
     Measure("job_functions", "job queue: jobs/s of a function / of a worker", "×", 2, at_least=1.0),
     Measure("job_functions_send", "the same, to send them", "×", 2),
+    Measure("job_running_unique", "job queue: running jobs with unique= / plain jobs", "×", 2, at_least=0.4),
+    Measure("job_running_delayed", "job queue: running delayed jobs / plain jobs", "×", 2, at_least=0.4),
     Measure("jobs_own_process", "job queue: own_process=True, two children", "jobs/s"),
     Measure("outbox_events", "outbox on PostgreSQL: a backlog to its handler, 1,000 keys", "events/s", at_least=5_000),
     Measure("outbox_p99", "outbox on PostgreSQL: from commit to handler, p99", "ms", 1, at_most=50),

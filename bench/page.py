@@ -54,6 +54,8 @@ OTHERS = {
     "jobs_p99": "queue: from send to start, p99",
     "job_functions": "app: jobs of a function, compared with `@queue.worker`",
     "job_functions_send": "app: sending them, compared with a dataclass",
+    "job_running_unique": "app: running jobs with `unique=`, compared with plain jobs",
+    "job_running_delayed": "app: running delayed jobs that are due, compared with plain jobs",
     "jobs_own_process": "app: jobs in two child processes",
     "handler_batch_gain": "app: a batch handler, compared with a single one",
     "avro_to_json": "app: Avro, compared with JSON",

@@ -87,6 +87,12 @@ def job_functions(contender: Contender, sizes: Sizes) -> Samples:
     return {"job_functions": Sample(found["handling"]), "job_functions_send": Sample(found["sending"])}
 
 
+def job_running(contender: Contender, sizes: Sizes) -> Samples:
+    """A backlog of jobs with options, and one of plain jobs."""
+    ratios, _ = direct("job_running", contender)
+    return {f"job_running_{kind}": Sample(ratio) for kind, ratio in ratios.items()}
+
+
 def own_process(contender: Contender, sizes: Sizes) -> Samples:
     """The same jobs in two child processes, as in the pool of Celery."""
     load = {"count": 2 * JOBS_OF_CELERY, "seconds": 0.1, "concurrency": 2, "own_process": True}
@@ -140,6 +146,7 @@ ALL = (
     Workload(avro, ("avro_to_json",)),
     Workload(job_queue, ("jobs", "jobs_p50", "jobs_p99"), ("valkey", "celery")),
     Workload(job_functions, ("job_functions", "job_functions_send")),
+    Workload(job_running, ("job_running_unique", "job_running_delayed")),
     Workload(own_process, ("jobs_own_process",)),
     Workload(outbox, ("outbox_events", "outbox_p99")),
     Workload(trace, ("trace", "trace_single_found", "trace_single")),
