@@ -49,6 +49,11 @@ def main(arguments: list[str]) -> int:
     if options.docs:
         page.write()
         return 0
+    if uncompiled := machine.list_uncompiled_modules():
+        sys.exit(
+            f"bench: the C code is not compiled ({', '.join(uncompiled)}), so some rates would be far too low;"
+            " fix: install a C compiler and Python's headers, then run `make clean bench`"
+        )
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # this also stops the servers
     far = FarRedis(), FarWorker(), FarKafka(), FarCelery()
     known = Tansu(), Worker(), Dev(), Copies(), Voters(), Kafka(), Quix(), Celery(), *far
