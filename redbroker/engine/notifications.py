@@ -9,6 +9,9 @@ needs no lock and misses nothing:
 
     Log.read -> written 900          Notifications.wait({channel: 900}, missing 100)  ->  True at "… 1000"
 
+After the notification of a small batch, the message `batch <position and bytes> <counter>` can follow. It wakes nobody,
+and earlier versions ignore it (see `log/fetches.py`).
+
 If a partition has replicas, `gate` holds its notifications back. `advance` wakes the readers when the high watermark
 has reached the new end (see `watermark.py`).
 
@@ -92,6 +95,7 @@ class Channel:
     """
 
     __slots__ = (
+        "batch",
         "counter",
         "end",
         "idle_since_s",
@@ -111,12 +115,14 @@ class Channel:
         self.subscription_number = 0  # the number of the active subscription; 0: there is none
         self.counter = 0
         self.end = NO_END  # the log end offset of the last notification
+        self.batch: bytes | None = None  # see `get_batch`
         self.notified_s = float("-inf")
         self.idle_since_s = 0.0
 
     def wake_all(self) -> None:
         """End every wait, because notifications may have been missed: the callers read again."""
         self.notified_s = float("-inf")  # new waiters must not use the last notification either
+        self.batch = None
         for waiter in list(self.waiters):
             waiter.wake(True)
 
@@ -132,6 +138,8 @@ class Notifications:
         """Whether a notification (channel, log end offset, counter) must wait for the high watermark."""
         self.database = 0
         """The number of the database. Others on the same server can have channels with the same names."""
+        self.keeps_batches = False
+        """Whether `get_batch` is used. Otherwise published batches are dropped, and need no memory."""
 
     # --- for readers ---------------------------------------------------------------------------------------------
 
@@ -187,6 +195,12 @@ class Notifications:
         finally:
             state.readers = tuple(other for other in state.readers if other is not reader)
 
+    def release(self, channel: bytes) -> None:
+        """End the subscription to a channel now, unless it is in use. Otherwise it ends when it has been idle."""
+        state = self._channels.get(channel)
+        if state is not None and not (state.waiters or state.listeners or state.readers):
+            self._drop_channel(channel)
+
     def is_awaited(self, channel: bytes) -> bool:
         """Return whether any call waits on this channel now."""
         state = self._channels.get(channel)
@@ -201,6 +215,11 @@ class Notifications:
         """Return the counter of the channel's last notification, or 0 before the first one."""
         state = self._channels.get(channel)
         return 0 if state is None else state.counter
+
+    def get_batch(self, channel: bytes) -> bytes | None:
+        """Return the newest batch that was published on the channel, with its position in the log, or None."""
+        state = self._channels.get(channel)
+        return None if state is None else state.batch
 
     def has_advanced(self, channel: bytes, counter: int) -> bool:
         """Return whether the channel's last notification had a greater counter than `counter`."""
@@ -288,6 +307,10 @@ class Notifications:
                     reader(prefix)
                 if not self.gate(channel, end, counter):
                     self._record_and_wake(state, end, counter)
+            elif self.keeps_batches and prefix == b"batch":
+                batch, _, digits = digits.rpartition(b" ")
+                if digits.isdigit() and self._is_from_own_database(digits):
+                    state.batch = batch
         for callback in state.listeners:
             callback(message)
 
@@ -312,6 +335,10 @@ class Notifications:
     def _subscribe(self, channel: Channel) -> None:
         """Subscribe to a new channel, and call `_mark_subscribed` when its messages arrive."""
         raise NotImplementedError
+
+    def _drop_channel(self, name: bytes) -> None:
+        """Forget a channel. Subclasses also end its subscription."""
+        del self._channels[name]
 
     def _mark_subscribed(self, channel: Channel) -> None:
         """Give a channel a new subscription number: its subscription is active from now on."""

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 import pytest
 from aiokafka import AIOKafkaProducer, TopicPartition
 
-from redbroker import RedBroker
+from redbroker import Consumer, Producer, RedBroker
 from tests.support.rewriting_proxy import Proxy, proxy_to
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
@@ -61,6 +61,24 @@ async def test_the_result_of_a_job_arrives_after_four_round_trips(proxy: Proxy) 
 
     async with app:
         await check_budget(proxy, 4, call)
+
+
+async def test_the_result_of_a_handler_arrives_after_two_round_trips(proxy: Proxy) -> None:
+    app = RedBroker(proxy.url)
+    app.topic("results", value=int, partitions=1)
+
+    @app.topic("orders", value=int, partitions=1).subscribe(group="shop", to="results")
+    async def double(amount: int) -> int:
+        return 2 * amount
+
+    async def order() -> None:
+        await producer.send("orders", b"21")
+        record = await anext(consumer)
+        assert record.value == b"42"
+
+    settings = {"auto_offset_reset": "earliest", "isolation_level": "read_committed"}
+    async with app, Producer(proxy.url) as producer, Consumer("results", storage=proxy.url, **settings) as consumer:
+        await check_budget(proxy, 2, order)
 
 
 async def test_a_kafka_transaction_with_offsets_needs_five_round_trips(proxy: Proxy) -> None:

@@ -28,6 +28,7 @@ from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.loads import LOADS
 from redbroker.engine.log.appends import Appended, Appends, PendingBatches
+from redbroker.engine.log.fetches import LogFetches, parse_published
 from redbroker.engine.log.following import Follower
 from redbroker.engine.log.loss_watch import LossWatch
 from redbroker.engine.log.partitions import STEP_BYTES, STEP_ENTRIES, STEP_LOGS, Partitions, StoredBatch
@@ -382,7 +383,27 @@ class Log:
 
     def create_fetches(self) -> LogFetches:
         """Return the object through which one consumer of the SDK reads and waits."""
+        self._notifications.keeps_batches = True
         return LogFetches(self)
+
+    def read_published(self, read: Read, last_result: ReadResult) -> ReadResult | None:
+        """Return the batch that was published with the last notification, or None if Redis must be asked.
+
+        Call it after a `wait` for `read`, whose `last_result` had no records. The cached state of the log advances as
+        in a read.
+        """
+        partition = self.partitions.get(read.topic, read.partition)
+        message = self._notifications.get_batch(partition.keys.tail)
+        if message is None or self._watermark.count_required_replicas(partition):
+            return None
+        result = parse_published(message, read, last_result)
+        if result is None or result.leader_epoch != partition.leader_epoch:
+            return None
+        if partition.high_watermark == read.offset:  # otherwise another read or an append has advanced it
+            partition.log_start_offset = max(partition.log_start_offset, result.log_start_offset)
+            partition.set_high_watermark(epoch=0, offset=result.high_watermark, written=result.written)
+            self.loss_watch.note_end(partition, result.leader_epoch, partition.log_start_offset, result.high_watermark)
+        return result
 
     def follow(
         self,
@@ -737,17 +758,3 @@ async def gather_results(coroutines: Iterable[Coroutine[Any, Any, Any]]) -> list
         if isinstance(result, BaseException) and not isinstance(result, KafkaError):
             raise result
     return results
-
-
-class LogFetches(NamedTuple):
-    """The reads of one consumer of the SDK, directly from Redis. Implements `Fetches` of `engine/interface.py`."""
-
-    log: Log
-
-    async def read(self, reads: Sequence[Read], max_bytes: int) -> list[ReadResult | KafkaError]:
-        """Return the records that are available now, without waiting for new ones or for the bucket."""
-        return await self.log.read(reads, max_bytes=max_bytes, allow_cached=True, allow_arriving=True)
-
-    async def wait(self, reads: Sequence[tuple[Read, Any]], timeout_s: float) -> None:
-        """Wait until one of these reads may have new records, at most `timeout_s`."""
-        await self.log.wait(reads, missing_bytes=1, timeout_s=timeout_s)

@@ -25,6 +25,9 @@
 --
 -- If the caller passes `delayed` and no batches, the records that are due there are appended (see lib/delayed.lua).
 --
+-- A single small batch is also published, which saves waiting consumers a read (engine/log/fetches.py). That is done
+-- only if all of them may have it at once: no replica must confirm it, and no transaction is open.
+--
 -- `copies` is how many copies must be in sync, including the master. `alone` is explained in lib/producers.lua.
 --
 -- KEYS     log state epochs producers times tail
@@ -37,6 +40,8 @@
 -- ERRORS   CONCURRENT_TRANSACTIONS INVALID_TXN_STATE
 -- USES     reject wrong_topic leader_epoch in_sync_replicas producers later_watermark allow_when_full transactions
 -- USES     clock delayed announce
+
+local PUBLISHED_BYTES_MAX = 2048
 
 -- 1. Read the state, and check the topic and the replicas. `first` is the log start offset of a tiered partition.
 local id, stored_rid, stored_epoch, old_end, start, old_written, old_batches, largest, time, bumped, first =
@@ -176,7 +181,14 @@ if appended > 0 then
   if batches % 64 < appended or written % 1048576 < written - old_written then -- one index entry per 64 batches or MiB
     redis.call('ZADD', times, time, string.format('%016d:%d', log_end - 1, written))
   end
-  announce(tail, string.format('%d', log_end), string.format('%d', written))
+  local counter = string.format('%d', written)
+  local has_subscribers = announce(tail, string.format('%d', log_end), counter) > 0
+  local is_one_small_batch = #ARGV == REST and #ARGV[REST] <= PUBLISHED_BYTES_MAX
+  if has_subscribers and is_one_small_batch and replicas == 0 and not step and not delayed
+    and not redis.call('HGET', state, 'stable') then
+    announce(tail, table.concat({'batch', id, string.format('%d', epoch), first or start, old_end, ARGV[REST]}, ' '),
+      counter)
+  end
   if marks then
     local last_stable = close_transaction(state, open, aborted, writer, step == 'commit', log_end - 1)
     announce(stable, last_stable, string.format('%d', written))

@@ -173,6 +173,13 @@ class RedisNotifications(Notifications):
         self._unsubscribed.difference_update(served_here)  # others have moved, or ended, while this connected
         subscriber.subscribe(served_here)
 
+    def _drop_channel(self, name: bytes) -> None:
+        """Forget a channel, and end its subscription."""
+        super()._drop_channel(name)
+        self._unsubscribed.discard(name)
+        for subscriber in self._subscribers.values():
+            subscriber.unsubscribe([name])
+
     def _end_idle_subscriptions(self) -> None:
         """End the subscriptions that have had no waiter for `wait_idle_ms` and have no listener.
 
@@ -181,8 +188,5 @@ class RedisNotifications(Notifications):
         idle_before_s = self._loop.time() - self._idle_s
         for name, channel in list(self._channels.items()):
             if not channel.waiters and not channel.listeners and channel.idle_since_s <= idle_before_s:
-                del self._channels[name]
-                self._unsubscribed.discard(name)
-                for subscriber in self._subscribers.values():
-                    subscriber.unsubscribe([name])
+                self._drop_channel(name)
         self._cleanup_timer = self._loop.call_later(self._idle_s / 4, self._end_idle_subscriptions)

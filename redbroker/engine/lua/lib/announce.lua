@@ -4,7 +4,7 @@
 -- the number of the database. Older versions ignore them.
 local ZEROS = '0' -- for database 0, see `for_database` in engine/scripts.py
 
--- Publishes the notification "<text> <counter>" on a channel.
+-- Publishes the notification "<text> <counter>" on a channel. Returns how many connections receive it.
 local function announce(channel, text, counter)
-  redis.call('SPUBLISH', channel, text .. ' ' .. ZEROS .. counter)
+  return redis.call('SPUBLISH', channel, text .. ' ' .. ZEROS .. counter)
 end

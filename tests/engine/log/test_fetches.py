@@ -1,0 +1,133 @@
+"""A consumer that takes batches from notifications gets what a read from Redis returns."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
+from redbroker.engine.log.log import Log, Read
+from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.redis.storage import RedisStorage
+from tests.engine.log.logs import a_batch, a_topic, calls, log_at, log_on, put
+from tests.support.log_transactions import LogWriter
+from tests.support.repetitions import quick_and_long
+from tests.support.servers import Server
+from tests.support.truncation import start_epoch
+from tests.support.waiting import until
+
+MAX_BYTES = 1 << 20
+
+
+class Reader:
+    """Follows partition 0 as a consumer of the SDK does, in another process than the writer."""
+
+    def __init__(self, log: Log, topic: Topic, *, committed: bool = True) -> None:
+        self.log = log
+        self.read = Read(topic, 0, 0, MAX_BYTES, committed=committed)
+        self.fetches = log.create_fetches()
+        self.channel = log.partitions.get(topic, 0).keys.tail
+        self.last_result: Any = None
+
+    async def fetch(self) -> Any:
+        """Read once, and advance."""
+        [self.last_result] = await self.fetches.read([self.read], MAX_BYTES)
+        if not isinstance(self.last_result, KafkaError) and self.last_result.batches:
+            self.read = self.read._replace(offset=self.last_result.batches[-1].next_offset)
+        return self.last_result
+
+    async def catch_up(self) -> None:
+        """Read until there are no more records, with an active subscription."""
+        notifications = self.log._notifications
+        notifications.watch(self.channel)
+        await until(lambda: notifications.get_subscription(self.channel))
+        while (await self.fetch()).batches:
+            pass
+
+    async def fetch_after_wait(self) -> Any:
+        """Read again, after all messages that Redis has published so far have arrived."""
+        notifications = self.log._notifications
+        later_channel = self.channel + b" later"  # its subscription is confirmed behind those messages
+        notifications.watch(later_channel)
+        await until(lambda: notifications.get_subscription(later_channel))
+        notifications.release(later_channel)
+        await self.fetches.wait([(self.read, self.last_result)], timeout_s=0.001)
+        return await self.fetch()
+
+
+@pytest.fixture
+async def reader(storage: RedisStorage, topic: Topic) -> AsyncIterator[Reader]:
+    async with log_on(storage) as log:
+        reader = Reader(log, topic)
+        await reader.catch_up()
+        yield reader
+
+
+@pytest.mark.parametrize("step_count", quick_and_long(150, 3_000))
+@pytest.mark.parametrize("committed", [False, True])
+async def test_each_result_is_that_of_a_read_from_redis(
+    storage: RedisStorage, log: Log, topic: Topic, reader: Reader, committed: bool, step_count: int
+) -> None:
+    dice = random.Random(step_count + committed)
+    reader.read = reader.read._replace(committed=committed)
+    writer = LogWriter(log, topic, id=7)
+    for _ in range(step_count):
+        await reader.catch_up()
+        read = reader.read
+        step = dice.choice(["small"] * 5 + ["large", "transaction", "transaction", "trim", "failover"])
+        if step == "transaction" and writer.number:
+            await writer.end(commit=dice.random() < 0.5)
+        elif step == "transaction":
+            await writer.write((None, b"x"))
+        elif step == "trim":
+            await log.trim([(topic, 0, read.offset)])
+        elif step == "failover":
+            await start_epoch(storage, TopicPartition(topic.name, 0))
+        await put(log, topic, a_batch(dice.randint(1, 3), size=3_000 if step == "large" else dice.randrange(50)))
+        assert [await reader.fetch_after_wait()] == await log.read([read], max_bytes=MAX_BYTES), step
+
+
+async def test_small_batches_need_no_request(valkey: Server, log: Log, topic: Topic, reader: Reader) -> None:
+    await put(log, topic, a_batch())
+    await reader.catch_up()
+    before = calls(valkey, "evalsha"), calls(valkey, "xrange")
+    for _ in range(3):
+        await put(log, topic, a_batch())
+        assert (await reader.fetch_after_wait()).batches
+        assert not (await reader.fetch()).batches
+    assert (calls(valkey, "evalsha") - 3, calls(valkey, "xrange")) == before
+
+
+async def test_no_batch_is_skipped_if_several_arrive(log: Log, topic: Topic, reader: Reader) -> None:
+    for size in (10, 3_000, 10):
+        await put(log, topic, a_batch(size=size))
+    assert (await reader.fetch_after_wait()).batches[0].base_offset == 0
+
+
+async def test_a_batch_of_a_new_topic_with_the_same_name_is_not_used(log: Log, topic: Topic, reader: Reader) -> None:
+    await log.drop_partitions(topic)
+    await put(log, a_topic(topic.name), a_batch())
+    assert (await reader.fetch_after_wait()).code is ErrorCode.UNKNOWN_TOPIC_ID
+
+
+async def test_a_batch_of_another_database_is_not_used(valkey: Server, topic: Topic, reader: Reader) -> None:
+    async with log_at(SimpleNamespace(url=f"{valkey.url}/1")) as other_log:
+        await put(other_log, topic, a_batch())
+    assert not (await reader.fetch_after_wait()).batches
+    assert reader.log._notifications.get_batch(reader.channel) is None
+
+
+async def test_a_reader_that_needs_replicas_takes_no_published_batch(
+    storage: RedisStorage, log: Log, topic: Topic
+) -> None:
+    async with log_on(storage, copies=lambda topic, slot: 2) as replicated_log:
+        reader = Reader(replicated_log, topic)
+        await reader.catch_up()
+        await put(log, topic, a_batch())  # this writer knows of no replica
+        await until(lambda: replicated_log._notifications.get_batch(reader.channel))
+        assert replicated_log.read_published(reader.read, reader.last_result) is None
