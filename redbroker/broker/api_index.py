@@ -86,4 +86,5 @@ INDEX: Mapping[int, Entry] = {
     21063: Entry("lock_jobs", 0, 0),
     21064: Entry("mark_dismissed", 0, 0),
     21065: Entry("store_rename", 0, 0),
+    21066: Entry("wait_for_result", 0, 0),
 }

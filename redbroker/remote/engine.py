@@ -23,6 +23,7 @@ from redbroker.remote.leaders import Leaders
 from redbroker.remote.log import RemoteLog
 from redbroker.remote.offsets import RemoteOffsets
 from redbroker.remote.queues.calls import QueueCalls
+from redbroker.remote.queues.result_waits import ResultWaits
 from redbroker.remote.queues.store import RemoteStore
 from redbroker.remote.target import Target
 from redbroker.remote.topics import RemoteTopics
@@ -57,6 +58,7 @@ APIS = (
     "report",
     "call_queues",
     "lock_jobs",
+    "wait_for_result",
     "share_group_heartbeat",
     "share_fetch",
     "share_acknowledge",
@@ -84,7 +86,8 @@ class RemoteEngine:
         self.offsets = RemoteOffsets(brokers, self.topics)
         self.transactions = RemoteTransactions(brokers, self.log.appends, self.offsets)
         self.transactional_writes = self.transactions
-        self.queue_store = partial(RemoteStore, QueueCalls(brokers, self.topics, self.tasks), self.log)
+        queue_calls = QueueCalls(brokers, self.topics, self.tasks)
+        self.queue_store = partial(RemoteStore, queue_calls, ResultWaits(queue_calls), self.log)
 
     @classmethod
     @contextlib.asynccontextmanager

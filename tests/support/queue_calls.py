@@ -1,4 +1,4 @@
-"""A team with a prefix and a queue, which sends CallQueues and LockJobs."""
+"""A team with a prefix and a queue, which sends CallQueues, LockJobs and WaitForResult."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 import orjson
 
 from redbroker.base.errors import ErrorCode
-from redbroker.broker.api import call_queues, lock_jobs
+from redbroker.broker.api import call_queues, lock_jobs, wait_for_result
 from redbroker.broker.session import Session
 from redbroker.engine.metadata.topic import Topic
 from redbroker.jobs.call_format import get_call_format
@@ -113,3 +113,8 @@ class Team:
             "partitions": [Partition(self.topic.id, 0)],
         }
         return await self.worker.send(lock_jobs.API, 0, **usual | given)
+
+    async def wait_for_result(self, **given: Any) -> Any:
+        """The response."""
+        usual = {"queue": self.topic.name, "job_id": ID, "max_wait_ms": 20_000}
+        return await self.worker.send(wait_for_result.API, 0, **usual | given)

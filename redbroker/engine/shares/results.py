@@ -79,6 +79,13 @@ def second_id(job_id: str, queue: str) -> str:
     return digest(f"queue {job_id} {queue}")
 
 
+def parse_notified_result(message: bytes) -> bytes | None:
+    """Return the result in a notification of a job, or None. Only a small, successful result is sent there."""
+    if not message.startswith(b"="):
+        return None
+    return message.replace(b"\x01", b" ")  # store_result.lua sends spaces as the byte 1
+
+
 async def no_substitute() -> None:
     """Return None, which means for `Results.wait` that a result can still come."""
 
@@ -313,8 +320,7 @@ class Results:
 
         def receive(message: bytes) -> None:
             nonlocal notified_result
-            if message.startswith(b"="):  # a small, successful result is sent in the notification itself
-                notified_result = message.replace(b"\x01", b" ")  # store_result.lua sends spaces as the byte 1
+            notified_result = parse_notified_result(message) or notified_result
 
         async def read() -> bytes | None:
             """Return the result from a notification or from Redis. A notification can also arrive during HGET."""

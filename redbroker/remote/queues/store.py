@@ -1,4 +1,4 @@
-"""The `QueueStore` of an app with a `kafka://` URL. Where Redis would publish a notification, it polls."""
+"""The `QueueStore` of an app with a `kafka://` URL. It polls for schedules and cancellations."""
 
 from __future__ import annotations
 
@@ -20,6 +20,7 @@ from redbroker.jobs.store import Calls, OnDead, Reader, Wait
 from redbroker.remote.brokers import GROUP_KEY_TYPE
 from redbroker.remote.queues.plain_reader import PlainReader, load_group_offsets
 from redbroker.remote.queues.reader import WorkerReader
+from redbroker.remote.queues.result_waits import Waited
 from redbroker.remote.remedies import BRIEF_WAIT_S, repeat
 from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource
@@ -31,6 +32,7 @@ if TYPE_CHECKING:
     from redbroker.machines.share_group import ShareHeartbeat
     from redbroker.remote.log import RemoteLog
     from redbroker.remote.queues.calls import QueueCalls
+    from redbroker.remote.queues.result_waits import ResultWaits
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -84,8 +86,11 @@ class RemoteStore:
     `timeout_s` is for how long `cancel_unique` waits for a worker.
     """
 
-    def __init__(self, calls: QueueCalls, log: RemoteLog, queue: str, timeout_s: float) -> None:
+    def __init__(
+        self, calls: QueueCalls, result_waits: ResultWaits, log: RemoteLog, queue: str, timeout_s: float
+    ) -> None:
         self.calls = calls
+        self._result_waits = result_waits
         self.queue = queue
         self.has_only_kafka_apis = calls.has_only_kafka_apis
         self._brokers = calls.brokers
@@ -189,7 +194,9 @@ class RemoteStore:
     async def wait_for_result(
         self, job_id: str, timeout_s: float, find_error: Callable[[], Awaitable[bytes | None]]
     ) -> bytes | None:
-        """Poll for the encoded result of a job and return it, or None after `timeout_s`.
+        """Wait for the encoded result of a job and return it, or None after `timeout_s`.
+
+        A worker responds when the result is there. While none can do that, this polls.
 
         `find_error` is called at growing intervals, and at the end. If it returns an error, this returns that instead.
         A retriable KafkaError is only raised at the end.
@@ -197,12 +204,27 @@ class RemoteStore:
         now_s = asyncio.get_running_loop().time
         began_s = now_s()
         next_check_s = CHECK_S  # since `began_s`
+        has_state = True  # a worker waits only for a job that has one. A job in the outbox gets it later
+        has_polled = False
 
         async def read_result() -> bytes | None:
+            nonlocal has_state
             job = await self.read(job_id)
+            has_state = job is not None
             return None if job is None else job.value
 
         while True:
+            waited_s = now_s() - began_s
+            until_check_s = min(next_check_s, timeout_s) - waited_s
+            waited = Waited()
+            if has_state and until_check_s > 0:
+                waited = await self._result_waits.wait(self.queue, job_id, until_check_s)
+            if waited.result is not None:
+                return waited.result
+            if has_polled and not waited.has_waited:
+                # The sleep lasts up to a quarter of the argument, so the second one keeps it within the timeout.
+                await sleep_until_next_poll(min(waited_s, 4 * (began_s + timeout_s - now_s())))
+            has_polled = True
             waited_s = now_s() - began_s
             remaining_s = timeout_s - waited_s
             result = None
@@ -221,8 +243,6 @@ class RemoteStore:
                     raise
             if result is not None or waited_s >= timeout_s:
                 return result
-            # The sleep lasts up to a quarter of the argument, so `4 * remaining_s` keeps it within the timeout.
-            await sleep_until_next_poll(min(waited_s, 4 * remaining_s))
 
     async def wait_for_cancel(self, job_id: str) -> None:
         """Poll until a job should be cancelled. Errors are ignored."""

@@ -106,6 +106,11 @@ async def lock_jobs(stage: Stage, team: Team) -> Outcome:
     return Outcome(any(batches), repr(batches))
 
 
+async def wait_for_result(stage: Stage, team: Team) -> Outcome:
+    response = await team.wait_for_result(job_id=stage.ids["finished"], max_wait_ms=0)
+    return Outcome(not response.error_code, repr(bytes(response.value)))
+
+
 def set_keep(api: Any, queue: str) -> Action:
     """Return the action that sets `keep` to a second, as Kafka's tools and services of 0.8 do."""
 
@@ -126,6 +131,7 @@ def list_requests() -> list[Action]:
         *(make_call(call, QUEUE) for call in CALLS),
         *(make_foreign_call(call) for call in CALLS),
         send_request("LockJobs", QUEUE, WORK, lock_jobs),
+        send_request("WaitForResult", QUEUE, to_read(QUEUE), wait_for_result),
         set_keep(incremental_alter_configs.API, QUEUE),
         set_keep(alter_configs.API, QUEUE),
     ]
