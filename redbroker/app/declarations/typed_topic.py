@@ -375,7 +375,8 @@ class TypedTopic(Generic[K, V]):
           The log names the cause. No other record starts until the group has responded.
         - After a process has died, the records that it had run one at a time, to find the one that kills it. The app
           commits before each of the next 1,000 records of the partition, or 11,000 with `keep_order`. That is several
-          times slower.
+          times slower. With `exactly_once`, a backlog of quick records shares one such commit. If one of them kills the
+          process, they run one at a time, and only then does `delivery_limit` count. So one more process may die.
         """
         options = SubscribeOptions(
             parallel_by_key=parallel_by_key,

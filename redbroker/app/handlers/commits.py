@@ -14,7 +14,8 @@ Records up to the last one that was delivered before are handled one at a time. 
 again and again, because the commit of its delivery covers the finished records around it.
 
 A batch is not counted, because any of its records may be the faulty one. "open 499:0" marks its last record before the
-handler runs. The next member handles the records up to that one alone, and counts them.
+handler runs. The next member handles the records up to that one alone, and counts them. With `exactly_once`, a backlog
+of single records is marked in the same way: see `record_marks.py`.
 
 Each commit has a leader epoch. With it, the next member finds out whether a failover has truncated the log since.
 """
@@ -27,6 +28,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
+from redbroker.app.handlers.record_marks import RecordMarks
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
@@ -58,7 +60,7 @@ DELIVERY_COMMIT_MS = 5_000
 class OwnedPartition:
     """What was committed for one partition since this member owns it."""
 
-    __slots__ = ("committed", "count_below_offset", "deliveries", "marked_batch_end", "offset")
+    __slots__ = ("committed", "count_below_offset", "deliveries", "marked_batch_end", "marks", "offset")
 
     def __init__(self, offset: int, deliveries: dict[int, int], count_below_offset: int) -> None:
         """Begin with what the previous owner has committed.
@@ -75,6 +77,14 @@ class OwnedPartition:
         self.marked_batch_end = max(batch_marks, default=NO_OFFSET)  # the last offset of an unfinished batch
         self.count_below_offset = count_below_offset
         self.committed: tuple[int, str] | None = None  # offset and metadata of this member's last commit
+        self.marks: RecordMarks | None = None  # only if the previous member died, and single records may be marked
+
+    def format_metadata(self, *, closing: bool) -> str:
+        """Return the metadata of the next commit. If this member is `closing`, it has survived what it has marked."""
+        marked_end = self.marked_batch_end
+        if self.marks is not None and not closing:
+            marked_end = max(marked_end, self.marks.end)
+        return format_metadata(self.offset, self.deliveries, marked_end, closing=closing)
 
 
 class SubscriptionCommits:
@@ -83,6 +93,7 @@ class SubscriptionCommits:
     committable_offsets  returns the offset to commit per partition: every record below it is done
     redelivery_lock      held while a record is handled that was delivered before: one at a time in the process
     counts_deliveries    whether deliveries are counted; they are useless without a dead-letter topic
+    marks_records        whether a backlog of single records is marked in one commit, instead of counted in one each
     buffer               commits offsets together with the results of handlers, if they are handled exactly once
     batch                the most records in one call of the handler
     ahead_records        how far handlers can be ahead of the committed offset while a failed record waits in memory
@@ -96,6 +107,7 @@ class SubscriptionCommits:
         redelivery_lock: asyncio.Lock,
         *,
         counts_deliveries: bool,
+        marks_records: bool = False,
         buffer: ResultBuffer | None = None,
         batch: int = 1,
         ahead_records: int = 0,
@@ -106,6 +118,7 @@ class SubscriptionCommits:
         self._committable_offsets = committable_offsets
         self._redelivery_lock = redelivery_lock
         self._counts_deliveries = counts_deliveries
+        self._marks_records = marks_records
         self._buffer = buffer
         self._counted_offsets = max(COUNTED_OFFSETS, COUNTED_BATCHES * batch) + ahead_records
         self._restart_positions = {} if restart_positions is None else restart_positions
@@ -135,17 +148,21 @@ class SubscriptionCommits:
                 previous_member_died, deliveries = await self._load_deliveries(partition)
         if self.starting != partition:  # the partition was lost meanwhile, and may begin at another offset now
             return
+        last_suspect_offset = max(deliveries, default=NO_OFFSET)
+        owned = OwnedPartition(offset, deliveries, count_below_offset=last_suspect_offset + 1)
         if previous_member_died:
-            count_below_offset = offset + self._counted_offsets
+            owned.count_below_offset = offset + self._counted_offsets
+            if self._marks_records:
+                owned.marks = RecordMarks(last_suspect_offset, asyncio.get_running_loop().time)
+                # The previous member may have passed its last mark without another commit.
+                owned.count_below_offset = max(offset, last_suspect_offset) + self._counted_offsets
             log.info(
                 "%s: its previous member died or lost its connection, or its log was truncated. Deliveries of the next"
                 " %d records are counted.",
                 partition,
                 self._counted_offsets,
             )
-        else:
-            count_below_offset = max(deliveries, default=NO_OFFSET) + 1
-        self.partitions[partition] = OwnedPartition(offset, deliveries, count_below_offset)
+        self.partitions[partition] = owned
         # If this process died before a position from `latest` is stored, the next one would skip this record.
         has_unstored_start = self._consumer.commits.apply_resets(partition, NO_OFFSET) != NO_OFFSET
         could_skip = has_unstored_start and self._consumer.config.auto_offset_reset != "earliest"
@@ -193,16 +210,41 @@ class SubscriptionCommits:
 
     @contextlib.asynccontextmanager
     async def count_delivery(self, partition: TopicPartition, offset: int, limit: int) -> AsyncIterator[bool]:
-        """Commit one more delivery of a record before the block handles it, and forget its count afterwards.
+        """Commit one more delivery of a record, or a mark that covers it, before the block handles the record.
 
         Yields whether the handler may run: False if the record was delivered `limit` times before and never finished.
+        """
+        marks = self.partitions[partition].marks
+        if marks is None:
+            async with self._count_alone(partition, offset, limit, is_suspect=False) as may_deliver:
+                yield may_deliver
+        elif marks.try_to_mark(offset, last_polled_offset=self._consumer.polled_to(partition) - 1):
+            if offset > marks.committed_end:
+                marked_end = marks.end  # another handler may move the mark during the commit
+                await self._commit_deliveries(partition)
+                marks.committed_end = max(marks.committed_end, marked_end)
+            with marks.measure_handler():
+                yield True
+        else:
+            is_suspect = offset <= marks.last_suspect_offset
+            async with self._count_alone(partition, offset, limit, is_suspect=is_suspect) as may_deliver:
+                with marks.measure_handler():
+                    yield may_deliver
+
+    @contextlib.asynccontextmanager
+    async def _count_alone(
+        self, partition: TopicPartition, offset: int, limit: int, *, is_suspect: bool
+    ) -> AsyncIterator[bool]:
+        """Commit one more delivery of a record, yield whether it is within `limit`, and forget its count afterwards.
+
+        `is_suspect`: whether an earlier member may have died of the record, even if it has no count.
         """
         owned = self.partitions[partition]
         earlier_count = owned.deliveries.get(offset, 0)
         may_deliver = earlier_count < limit
         # A record that was delivered before may kill the process. Such records run one at a time, so that only the
         # faulty one reaches the limit.
-        lock = self._redelivery_lock if earlier_count else contextlib.nullcontext()
+        lock = self._redelivery_lock if earlier_count or is_suspect else contextlib.nullcontext()
         async with lock:
             if may_deliver:
                 owned.deliveries[offset] = earlier_count + 1
@@ -308,16 +350,14 @@ class SubscriptionCommits:
             if position != NO_OFFSET:
                 has_died, deliveries = inherited.get(partition, (False, {}))
                 owned = OwnedPartition(position, deliveries, count_below_offset=0)
-                metadata = format_metadata(position, owned.deliveries, owned.marked_batch_end, closing=not has_died)
-                changes[partition] = position, metadata
+                changes[partition] = position, owned.format_metadata(closing=not has_died)
         for partition in self.partitions.keys() & assigned:
             owned = self.partitions[partition]
             done_offset = max(owned.offset, offsets.get(partition, 0))
             owned.offset = apply_resets(partition, done_offset)
             metadata = ""
             if self._counts_deliveries:
-                is_closing = partition in closing
-                metadata = format_metadata(owned.offset, owned.deliveries, owned.marked_batch_end, closing=is_closing)
+                metadata = owned.format_metadata(closing=partition in closing)
             if owned.committed != (owned.offset, metadata):
                 changes[partition] = owned.offset, metadata
         return changes
