@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Mapping
 from typing import TYPE_CHECKING, TypeVar
 from weakref import WeakValueDictionary
 
@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from redbroker.broker.state.fetch_sessions import FetchContext, FetchSessions
     from redbroker.engine import Engine
     from redbroker.engine.log.following import Follower
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.settings.config import Settings
 
 T = TypeVar("T")
@@ -110,6 +111,13 @@ class Broker:
         self.followers: set[Follower] = set()
         """Fetch requests that wait without a task."""
         self._delay_scopes: set[asyncio.Timeout] = set()
+
+    def forget_deleted(self, existing: Mapping[bytes, Topic]) -> None:
+        """Drop what the handlers have cached and counted for all topics except those in `existing`."""
+        topic_ids = {topic.id for topic in existing.values()}
+        self.leader_epochs.keep_only(topic_ids)
+        self.encoded_topics.keep_only(topic_ids)
+        self.metrics.forget_deleted_topics()
 
     @property
     def node_id(self) -> int:

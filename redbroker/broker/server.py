@@ -96,6 +96,7 @@ class Server:
         self._stopping = False
         self._all_disconnected: anyio.Event | None = None  # set when the last client has disconnected during the drain
         engine.security.on_change.append(self._close_revoked)
+        engine.cache_sweeper.add(self.broker.forget_deleted)
         recent = engine.log.keep_recent(compute_recent_bytes_max(settings))
         gauges = self.metrics.gauges
         gauges["redbroker_worker_ready"] = ("1 if the worker accepts clients.", lambda: int(self.accepting))
@@ -140,6 +141,7 @@ class Server:
                 tasks.start_soon(self._check_connections)
                 tasks.start_soon(self.engine.security.run)
                 tasks.start_soon(self.engine.tier.run)
+                tasks.start_soon(self.engine.cache_sweeper.run)
                 tasks.start_soon(self.broker.audit.store)
                 tasks.start_soon(self.broker.audit.log_command_changes, self.engine)
                 tasks.start_soon(self.broker.quotas.run)

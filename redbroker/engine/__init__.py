@@ -43,6 +43,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.share_offsets import ShareOffsets
     from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.health.status import ClusterStatus
+    from redbroker.engine.janitor.cache_sweeper import CacheSweeper
     from redbroker.engine.janitor.janitor import Janitor
     from redbroker.engine.log.log import Log
     from redbroker.engine.log.lost_writes import LostWrites
@@ -104,6 +105,7 @@ class Engine:
     status: ClusterStatus
     pressure: Pressure
     janitor: Janitor
+    cache_sweeper: CacheSweeper
     tier: WorkerTier
     cluster_id: str
     transactions: Transactions

@@ -25,6 +25,7 @@ from redbroker.engine.groups.share_offsets import ShareOffsets
 from redbroker.engine.health.expiry import Expiry
 from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.health.status import ClusterStatus
+from redbroker.engine.janitor.cache_sweeper import CacheSweeper
 from redbroker.engine.janitor.janitor import Janitor
 from redbroker.engine.janitor.other_groups import OtherGroups
 from redbroker.engine.keys import MetaKeys, SecurityKeys
@@ -274,6 +275,8 @@ async def assemble(
         transactions, workers, Outages(storage, workers.interval_multiplier)
     )
     held_up = HeldUp(log.partitions, offsets, transaction_maintenance, abandoned)
+    cache_sweeper = CacheSweeper(storage, topics)
+    cache_sweeper.add(log.partitions.forget_deleted, held_up.forget_deleted, workers.forget_deleted)
     status = ClusterStatus(storage, settings)
     evictable = Evictable(cast("RedisStorage", storage), topics, status, settings.key_prefix)
     pressure.measure = evictable.estimate_bytes
@@ -381,6 +384,7 @@ async def assemble(
         status=status,
         pressure=pressure,
         janitor=janitor,
+        cache_sweeper=cache_sweeper,
         tier=tier,
         transactions=transactions,
         transactional_writes=TransactionalWrites(log, pending_offsets, transactions, abandoned),

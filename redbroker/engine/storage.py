@@ -100,6 +100,9 @@ class Storage(Protocol):
         Without this call they are sent a little later, in the next iteration of the event loop.
         """
 
+    def forget_unused_calls(self) -> None:
+        """Drop what is cached for the script calls that were not made since the last call of this method."""
+
     def run_acked(
         self,
         script: Script,

@@ -152,7 +152,7 @@ class Metrics:
         if stats is not None:
             return stats
         if self._topics_may_be_deleted and len(self.topics) >= self.topics_max:
-            self._forget_deleted_topics()
+            self.forget_deleted_topics()
         topic_count = len(self.topics)
         if OTHER_TOPICS in self.topics:
             topic_count -= 1
@@ -166,7 +166,7 @@ class Metrics:
         """Remember that a topic may have been deleted, so that its stats can make room for those of a new one."""
         self._topics_may_be_deleted = True
 
-    def _forget_deleted_topics(self) -> None:
+    def forget_deleted_topics(self) -> None:
         """Drop the stats of the topics that no longer exist."""
         self._topics_may_be_deleted = False
         deleted_names = [name for name in self.topics if name != OTHER_TOPICS and not self.topic_exists(name)]
@@ -185,7 +185,7 @@ class Metrics:
     def write(self, text: Text) -> None:
         """Append all metrics of this object to `text`, and drop the stats of deleted topics."""
         self._write_requests(text)
-        self._forget_deleted_topics()
+        self.forget_deleted_topics()
         self._write_topics(text)
         closed = [(format_labels(reason=reason), count) for reason, count in list(self.connections_closed.items())]
         text.counter("redbroker_connections_closed_total", "Client connections closed by the worker.", closed)

@@ -132,6 +132,7 @@ class RawEngine:
         self.storage = SimpleNamespace(stats=RedisStats())
         self.status = RawStatus()
         self.own_rules = SimpleNamespace(publish=lambda process: None)
+        self.cache_sweeper = SimpleNamespace(add=lambda *callbacks: None, run=nothing)
         self.janitor = SimpleNamespace(stats=JanitorStats())
         self.log = SimpleNamespace(keep_recent=lambda bytes_max: SimpleNamespace(nbytes=0))
         self.tier = SimpleNamespace(open=nothing, run=nothing, bucket=None, reader=None, owner=None, stats=TierStats())

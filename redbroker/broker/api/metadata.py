@@ -224,7 +224,7 @@ async def encode_topic(topic: Topic, epochs: Sequence[int], operations: int, ctx
     """
     broker = ctx.broker
     listener = ctx.session.listener
-    cache_key = topic.id, ctx.version, listener, operations
+    cache_key = topic.id, (ctx.version, listener, operations)
     inputs = topic, epochs, ctx.engine.workers.live(listener), broker.copies.get_version_token()
     encoded_topic = broker.encoded_topics.get(cache_key, inputs)
     if encoded_topic is None:

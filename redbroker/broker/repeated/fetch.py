@@ -83,7 +83,9 @@ class Following:
         """
         self._broker.followers.discard(self.follower)
         self.follower = None
-        self._on_done(results)
+        on_done = self._on_done
+        del self._on_done  # it refers to this object: the cycle would keep the connection until a garbage collection
+        on_done(results)
 
     def respond(self, result: list[ReadResult] | None) -> list[Any] | None:
         """Return the segments of the response with the result of each partition, and count it in the metrics.
@@ -132,6 +134,7 @@ class Following:
         self.follower.cancel()
         self._broker.followers.discard(self.follower)
         self.follower = None
+        del self._on_done  # as in `end`
         return True
 
 

@@ -14,7 +14,7 @@ same time share one read.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from time import monotonic
 from typing import TYPE_CHECKING
 from uuid import UUID
@@ -111,6 +111,10 @@ class LeaderEpochs:
             cached.raise_to(partition, epoch)
             cached.read_at = float("-inf")
 
+    def keep_only(self, topic_ids: Container[UUID]) -> None:
+        """Drop the cached epochs of all other topics."""
+        self._cache = {topic_id: cached for topic_id, cached in self._cache.items() if topic_id in topic_ids}
+
     def _start_reads(self, topics: Sequence[Topic]) -> set[asyncio.Task[None]]:
         """Start a read for the topics whose epochs are outdated, unless one runs. Return all reads of these topics."""
         max_age_s = MAX_AGE_S
@@ -157,7 +161,6 @@ class LeaderEpochs:
                 task.cancel()
             for topic in topics:
                 del self._read_tasks[topic.id]
-        self._drop_deleted()
 
     async def _read_from_master(self, partitions: Sequence[tuple[Topic, int]]) -> None:
         """Read the epochs of partitions of one master into the cache. After an error, the cached epoch stays."""
@@ -166,10 +169,3 @@ class LeaderEpochs:
             for (topic, partition), epoch in zip(chunk, epochs, strict=True):
                 cached = self._cache.get(topic.id) or self._cache.setdefault(topic.id, CachedEpochs())
                 cached.raise_to(partition, UNKNOWN if isinstance(epoch, KafkaError) else epoch)
-
-    def _drop_deleted(self) -> None:
-        """Drop the cached epochs of deleted topics, but only if the cache has far more topics than exist."""
-        topics = self._engine.topics.all()
-        if len(self._cache) > 2 * len(topics) + 100:
-            existing = {topic.id for topic in topics.values()}
-            self._cache = {topic_id: cached for topic_id, cached in self._cache.items() if topic_id in existing}

@@ -350,7 +350,7 @@ class Groups:
     # --- for maintenance -------------------------------------------------------------------------------------------
 
     async def refresh_list(self) -> None:
-        """Read the list of groups again, and forget the metrics of groups that are no longer listed.
+        """Read the list of groups again, and forget the groups that no longer exist.
 
         If a group in the cache of this process is missing from the list but still exists in Redis, list it again.
         """
@@ -360,6 +360,10 @@ class Groups:
         self._topics_seen = {name: version for name, version in self._topics_seen.items() if name in listed}
         missing = [cached for name, cached in self._cache.items() if cached.group is not None and name not in listed]
         await asyncio.gather(*map(self._list_again, missing))
+        for name in self._cache.keys() - listed.keys():
+            cached = self._cache[name]
+            if cached.group is None and not cached.busy:
+                del self._cache[name]
 
     async def _list_again(self, cached: CachedGroup) -> None:
         """Add a cached group that is missing in the list, if Redis still has the group. Ignore a KafkaError."""

@@ -1,1 +1,1 @@
-"""Background work on the logs: retention and compaction."""
+"""Background work: retention and compaction of the logs, and sweeps of the caches."""

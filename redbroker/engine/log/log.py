@@ -181,6 +181,7 @@ class Log:
         """
         records = RecentRecords(bytes_max)
         self._appends.recent = records if bytes_max else None
+        self.partitions.recent = records
         return records
 
     def note_worker_gone(self) -> None:

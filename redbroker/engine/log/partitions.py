@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from struct import Struct
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -24,7 +24,7 @@ from redbroker.wire.records import iter_batch_headers, new_tuple
 
 if TYPE_CHECKING:
     from redbroker.engine.log.loss_watch import LossWatch
-    from redbroker.engine.log.recent import Slice
+    from redbroker.engine.log.recent import RecentRecords, Slice
     from redbroker.engine.log.watermark import Watermark
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.storage import Storage
@@ -177,6 +177,7 @@ class Partitions:
         self._read_state_script = script("read_state")
         self.tier: Tier
         """Reads the records that are only in the bucket. Set before the first topic can be tiered."""
+        self.recent: RecentRecords | None = None  # only in workers
         self.written_in_transactions: set[Partition] = set()
         """The partitions to which this process has sent batches of transactions. transactions/held_up.py takes them."""
         self.held_up: set[Partition] = set()
@@ -198,6 +199,21 @@ class Partitions:
         """Return the partitions of a topic that this process remembers."""
         partitions = (self._cached.get((topic.hex, index)) for index in range(topic.partitions))
         return [partition for partition in partitions if partition is not None]
+
+    def forget_deleted(self, existing: Mapping[bytes, Topic]) -> None:
+        """Drop what this process remembers of the partitions whose topic is not in `existing`, by `Topic.hex`."""
+        deleted_keys = [key for key in self._cached if key[0] not in existing]
+        for topic_hex, partition_index in deleted_keys:
+            self._forget(topic_hex, partition_index)
+
+    def _forget(self, topic_hex: bytes, partition_index: int) -> None:
+        """Drop a partition of a deleted topic from the cache, with its newest records."""
+        partition = self._cached.pop((topic_hex, partition_index), None)
+        if partition is None:
+            return
+        self._watermark.forget(partition)
+        if self.recent is not None and partition.recent is not None:
+            self.recent.forget(partition.recent)
 
     # --- reading -----------------------------------------------------------------------------------------------
 
@@ -343,4 +359,4 @@ class Partitions:
             (*log_keys, *keys.compaction, *keys.transactional, *keys.tier, *keys.queue, keys.resending),
             (topic.hex, topic.created_ms, DROPPED_MARKER_MS, self.track_expiry(keys.state, DROPPED_MARKER_MS)),
         )
-        self._cached.pop((topic.hex, partition_index), None)
+        self._forget(topic.hex, partition_index)

@@ -156,7 +156,7 @@ class RecentRecords:
         if recent.end != base_offset or recent.epoch != epoch:
             if epoch < recent.epoch or (epoch == recent.epoch and base_offset < recent.end):
                 return  # the reply of this append is late, and the cache has newer batches already
-            self._forget(recent)
+            self.forget(recent)
             recent.epoch = epoch
         if size >= LARGE_BYTES:
             self._add_large(recent, epoch, base_offset, batches[0])
@@ -222,8 +222,8 @@ class RecentRecords:
             self._timer = self._loop.call_later(KEPT_S, self._delete_expired)
         return run
 
-    def _forget(self, recent: Recent) -> None:
-        """Delete the batches of a partition: another process has appended, or there is a new leader epoch."""
+    def forget(self, recent: Recent) -> None:
+        """Delete the batches of a partition: another process has appended, it has a new leader epoch, or is deleted."""
         for run in recent.runs:
             self.nbytes -= len(run.buffer) + OVERHEAD_BYTES
             del self._runs[run]

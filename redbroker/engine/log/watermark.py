@@ -132,6 +132,11 @@ class Watermark:
             return 1
         return replicas
 
+    def forget(self, partition: Partition) -> None:
+        """Stop following the notifications of a deleted partition, unless a new topic with its name has them now."""
+        if self._by_channel.get(partition.keys.tail) is partition:
+            del self._by_channel[partition.keys.tail]
+
     # --- where it is -------------------------------------------------------------------------------------------
 
     def limit_state(self, partition: Partition, state: LogState) -> LogState:

@@ -52,6 +52,9 @@ class MemoryStorage:
     def flush(self, slot: int) -> None:
         """Do nothing: calls run at once, so none waits to be sent."""
 
+    def forget_unused_calls(self) -> None:
+        """Do nothing: calls are not encoded."""
+
     def run_acked(
         self,
         script: Script,

@@ -137,6 +137,11 @@ class Workers:
             raise KafkaError(ErrorCode.LEADER_NOT_AVAILABLE, "There is no live worker.")
         return live.owner(f"{topic}:{partition}")
 
+    def forget_deleted(self, existing: Mapping[bytes, Topic]) -> None:
+        """Drop the cached results of `find_led_partitions` for all topics except those in `existing`."""
+        names = {topic.name for topic in existing.values()}
+        self._led_cache = {key: partitions for key, partitions in self._led_cache.items() if key[1] in names}
+
     async def find_led_partitions(self, topics: Iterable[Topic]) -> list[tuple[Topic, int]]:
         """Return the partitions of these topics that this process leads. They are cached until the workers change."""
         own_worker = self._own_worker

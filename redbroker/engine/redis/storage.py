@@ -270,6 +270,10 @@ class RedisStorage:
         """Send what `run` has submitted to the master of a slot now, not in the next iteration of the event loop."""
         self._routes.direct[slot if self.cluster else 0].flush()
 
+    def forget_unused_calls(self) -> None:
+        """Drop what is cached for the script calls that were not made since the last call of this method."""
+        self._scripts.forget_unused()
+
     def run_acked(
         self,
         script: Script,
@@ -307,6 +311,8 @@ class RedisStorage:
 
     def _create_prefix(self, script: Script, keys: tuple[bytes, ...], argument_count: int) -> ScriptPrefix:
         """Encode and cache the beginning of a script call. At a script's first call, load it on all masters."""
+        if earlier_prefix := self._scripts.reuse_prefix(script, keys, argument_count):
+            return earlier_prefix
         if not script.source:  # a function of a service, which is in Redis already
             database_script = script
         elif script.sha in self._scripts.called:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
 from itertools import islice
 from operator import attrgetter
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.offsets import Offsets
     from redbroker.engine.log.partition import Partition
     from redbroker.engine.log.partitions import Partitions
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.transactions.abandoned import Abandoned
     from redbroker.engine.transactions.maintenance import Maintenance
     from redbroker.engine.transactions.markers import OpenTransaction
@@ -87,6 +88,16 @@ class HeldUp:
         for chunk in split_into_chunks(attempts, AT_ONCE):
             await asyncio.gather(*map(self._run_logging_errors, chunk))
 
+    def forget_deleted(self, existing: Mapping[bytes, Topic]) -> None:
+        """Stop watching the partitions whose topic is not in `existing`, by `Topic.hex`."""
+        deleted = [partition for partition in self._next_check_s if partition.topic.hex not in existing]
+        for partition in deleted:
+            self._stop_watching(partition)
+
+    def _stop_watching(self, partition: Partition) -> None:
+        del self._next_check_s[partition]
+        self._oldest_open.pop(partition, None)
+
     def _take_overdue(self, waiting_since_s: dict[T, float], waiters: Iterable[T]) -> list[T]:
         """Add new waiters to `waiting_since_s`. Remove and return those that have been there for `WAIT_S`.
 
@@ -109,8 +120,7 @@ class HeldUp:
             self._next_check_s[partition] = now_s + WATCH_S
         surplus = max(0, len(self._next_check_s) - WATCHED_MAX)
         for partition in list(islice(self._next_check_s, surplus)):  # the next write to one adds it again
-            del self._next_check_s[partition]
-            self._oldest_open.pop(partition, None)
+            self._stop_watching(partition)
 
         earliest = islice(self._next_check_s.items(), AT_ONCE)
         due = [partition for partition, check_s in earliest if check_s <= now_s]

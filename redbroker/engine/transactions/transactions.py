@@ -134,6 +134,11 @@ class CachedTransaction:
         self.stored_s = float("-inf")  # when this process began the last change that it has stored
         self.lock = asyncio.Lock()
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no request and no task uses this entry."""
+        return not self.lock.locked() and self.marker_task is None
+
 
 class Transactions:
     """The transactions of one key space: `engine.transactions`."""
@@ -360,9 +365,7 @@ class Transactions:
 
     def _evict_idle_ids(self) -> None:
         """Drop up to a quarter of the cache: the oldest entries that no request and no task uses."""
-        idle_names = [
-            name for name, cached in self._cache.items() if not cached.lock.locked() and cached.marker_task is None
-        ]
+        idle_names = [name for name, cached in self._cache.items() if cached.is_idle]
         for name in idle_names[: CACHED_MAX // 4]:
             evicted = self._cache.pop(name)
             self._completed.discard(evicted)
@@ -673,7 +676,7 @@ class Transactions:
         """Read the list: all transactional ids, and the transaction.timeout.ms of each.
 
         If the list has not changed, this returns the same object as before. Redis may have lost the list, so ids that
-        this process has cached are listed again if they are missing but still exist.
+        this process has cached are listed again if they are missing but still exist. The others leave the cache.
         """
         entries = await self._id_list.read()
         if entries is not self._decoded_entries:
@@ -685,11 +688,30 @@ class Transactions:
                 await asyncio.sleep(0)
             self._timeouts_ms = timeouts_ms
             self._decoded_entries = entries
-        for name in self.cached().keys() - self._timeouts_ms.keys():
+        for name in self._cache.keys() - self._timeouts_ms.keys():
             transaction = await self.get(name)
             if transaction is not None:
                 await self._add_to_list(name, transaction.timeout_ms)
+            else:
+                self._evict_expired(name)
         return self._timeouts_ms
+
+    def _evict_expired(self, name: str) -> None:
+        """Drop a transactional id that Redis does not have from the cache.
+
+        An open transaction stays if its id cannot have expired yet. Then Redis has lost it, and `_abort_lost` needs
+        the entry. An older one is only outdated: a worker that has verified a write does not learn of the end.
+        """
+        cached = self._cache.get(name)
+        if cached is None or not cached.is_idle:
+            return
+        transaction = cached.transaction
+        if transaction is not None and transaction.is_open:
+            age_ms = self.now_ms(name) - transaction.started_ms
+            if age_ms < self._settings.transactional_id_expiration_ms:
+                return
+        del self._cache[name]
+        self._completed.discard(cached)
 
     async def forget(self, name: str) -> None:
         """Delete a transactional id that its client will not use again, unless its transaction is open.

@@ -46,14 +46,9 @@ def log() -> Log:
 
 
 @pytest.fixture
-def topics() -> dict[str, Topic]:
-    return {}
-
-
-@pytest.fixture
-def epochs(log: Log, topics: dict[str, Topic], monkeypatch: pytest.MonkeyPatch) -> LeaderEpochs:
+def epochs(log: Log, monkeypatch: pytest.MonkeyPatch) -> LeaderEpochs:
     monkeypatch.setattr(leader_epochs, "MAX_AGE_S", 0.0)
-    engine: Any = SimpleNamespace(log=log, storage=log, topics=SimpleNamespace(all=lambda: topics))
+    engine: Any = SimpleNamespace(log=log, storage=log)
     return LeaderEpochs(engine)
 
 
@@ -122,17 +117,14 @@ async def test_requests_at_the_same_time_share_one_read(epochs: LeaderEpochs, lo
     assert log.reads == [1, 1]
 
 
-async def test_a_topic_may_be_deleted_while_it_is_read(
-    epochs: LeaderEpochs, log: Log, topics: dict[str, Topic]
-) -> None:
+async def test_a_topic_may_be_deleted_while_it_is_read(epochs: LeaderEpochs, log: Log) -> None:
     topic = a_topic()
     log.hanging = anyio.Event()
 
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(epochs.load, [topic])
         await anyio.wait_all_tasks_blocked()
-        for _ in range(300):
-            await epochs.load([a_topic(partitions=1)])
+        epochs.keep_only(())
         log.hanging.set()
     assert epochs.get_cached(topic) == (UNKNOWN, 5)
 
@@ -170,12 +162,12 @@ async def test_many_topics_are_read_in_several_calls(epochs: LeaderEpochs, log: 
     assert sorted(log.reads) == [100, 100, 1000, 1000, 1000, 1000]
 
 
-async def test_epochs_of_deleted_topics_are_dropped(epochs: LeaderEpochs, topics: dict[str, Topic]) -> None:
+async def test_epochs_of_deleted_topics_are_dropped(epochs: LeaderEpochs) -> None:
     living = a_topic("living")
-    topics["living"] = living
-    for _ in range(300):
-        await epochs.load([a_topic(), living])
-    assert len(epochs._cache) < 150
+    deleted = a_topic()
+    await epochs.load([deleted, living])
+    epochs.keep_only({living.id})
+    assert epochs.get_cached(deleted) == (UNKNOWN, UNKNOWN)
     assert epochs.get_cached(living) == (5, 5)
 
 

@@ -306,6 +306,26 @@ async def test_all_copies_must_have_a_repeated_change_too() -> None:
             assert name != "swap_transaction" or replies[0][:2] == replies[1][:2]
 
 
+async def test_ids_that_redis_does_not_have_leave_the_cache_unless_their_transaction_is_open() -> None:
+    async with Engine.in_memory(Settings(), lambda: 1_900_000_000_000) as engine:
+        topic = await engine.topics.create("orders", 1, {})
+        producer = TransactionalProducer(engine)
+        await producer.begin()
+        await producer.write(topic)
+        for name in ("expired", "unlisted"):
+            await engine.transactions.init_producer(name, 60_000)
+        for name in ("shop", "expired"):
+            key = TransactionKeys(engine.settings.key_prefix, name).transaction
+            await engine.storage.call(key, "DEL", key)
+        for name in ("shop", "expired", "unlisted"):
+            await engine.transactions.remove_from_list(name)
+
+        await engine.transactions.refresh_list()
+
+        assert engine.transactions.cached().keys() == {"shop", "unlisted"}
+        assert await engine.transactions.list_ids() == ["unlisted"]
+
+
 async def test_looking_at_transactions_replaces_none_in_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transactions, "CACHED_MAX", 4)
     server_ms = 1_900_000_000_000

@@ -9,13 +9,17 @@ PREFIXES_MAX = 65_536
 PREFIX_KEYS_MAX = 100
 """The prefix of a call with more keys is not cached."""
 
+PrefixKey = tuple[bytes, tuple[bytes, ...], int]
+"""The script's hash for database 0, the keys, and the number of arguments."""
+
 
 class ScriptCache:
     """Keeps what would otherwise be computed for each call of a script."""
 
     def __init__(self, database: int) -> None:
-        self.prefixes: dict[tuple[bytes, tuple[bytes, ...], int], ScriptPrefix] = {}
-        """By the script's hash for database 0, the keys, and the number of arguments."""
+        self.prefixes: dict[PrefixKey, ScriptPrefix] = {}
+        """Those that were used since the last `forget_unused`."""
+        self._earlier_prefixes: dict[PrefixKey, ScriptPrefix] = {}  # used only before that
         self.called: dict[bytes, Script] = {}
         """The scripts as they are sent to this database, by their hash for database 0."""
         self._database = database
@@ -32,3 +36,15 @@ class ScriptCache:
             self.prefixes.clear()
         if len(keys) <= PREFIX_KEYS_MAX and not script.is_joined:
             self.prefixes[script.sha, keys, argument_count] = prefix
+
+    def reuse_prefix(self, script: Script, keys: tuple[bytes, ...], argument_count: int) -> ScriptPrefix | None:
+        """Move a prefix that was used before the last `forget_unused` back into `prefixes`. Return it, or None."""
+        prefix = self._earlier_prefixes.pop((script.sha, keys, argument_count), None)
+        if prefix is not None:
+            self.add_prefix(script, keys, argument_count, prefix)
+        return prefix
+
+    def forget_unused(self) -> None:
+        """Drop the prefixes that were not used since the last call of this method."""
+        self._earlier_prefixes = self.prefixes
+        self.prefixes = {}
