@@ -10,10 +10,16 @@ from typing import Any
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.joined_calls import CALLS_MAX, DATA_BYTES_MAX, JoinedCalls
+from redbroker.engine.joined_calls import CALLS_MAX, DATA_BYTES_MAX, EARLY_CALLS, JoinedCalls
 from redbroker.engine.memory.storage import MemoryStorage
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.scripts import Script, script
+from redbroker.engine.slots import key_slot
+from tests.support.clusters import Cluster
+from tests.support.rewriting_proxy import error as failing
+from tests.support.rewriting_proxy import proxy_to
+from tests.support.servers import Server
+from tests.support.storages import opened
 
 
 def record_scripts(storage: Any, monkeypatch: pytest.MonkeyPatch) -> list[Script]:
@@ -60,10 +66,11 @@ async def test_a_command_has_a_limited_number_of_small_calls(
 ) -> None:
     calls = JoinedCalls(storage)
     scripts = record_scripts(storage, monkeypatch)
-    futures = [begin(calls, b"key%d" % number) for number in range(2 * CALLS_MAX + 1)]
+    futures = [begin(calls, b"key%d" % number) for number in range(EARLY_CALLS + 2 * CALLS_MAX + 1)]
+    assert len(scripts) == 1, "Redis was idle, so it gets the first calls at once"
     futures.append(begin(calls, b"large", data_bytes=DATA_BYTES_MAX + 1))
     assert set(await asyncio.gather(*futures)) == {0}
-    assert [sent.is_joined for sent in scripts] == [False, True, True, False]
+    assert [sent.is_joined for sent in scripts] == [True, False, True, True, False]
 
 
 async def test_a_cancelled_call_and_one_that_cannot_be_encoded_do_not_affect_others(storage: RedisStorage) -> None:
@@ -96,3 +103,32 @@ async def test_all_calls_fail_if_redis_is_unavailable(storage: RedisStorage) -> 
     errors = await asyncio.gather(*futures, return_exceptions=True)
     assert [error.code for error in errors] == [ErrorCode.NOT_LEADER_OR_FOLLOWER] * 2
     assert calls.mixes_slots
+
+
+@pytest.mark.parametrize("rejection", ["CROSSSLOT Keys in request don't hash to the same slot", "ERR several shards"])
+async def test_a_proxy_rejects_several_slots_only_once(valkey: Server, rejection: str) -> None:
+    rejected = []
+
+    def rewrite(words: list[bytes]) -> list[bytes] | None:
+        if words[0] != b"EVALSHA" or len(set(map(key_slot, words[3 : 3 + int(words[2])]))) < 2:
+            return None
+        rejected.append(words)
+        return failing(rejection)
+
+    async with proxy_to(valkey, rewrite) as proxy, opened(proxy.url) as storage:
+        calls = JoinedCalls(storage)
+        for job_id in "xy":
+            assert await asyncio.gather(begin(calls, b"a", job_id), begin(calls, b"b", job_id)) == [0, 0]
+    assert len(rejected) == 1
+    assert [valkey.command("HLEN", key) for key in "ab"] == [2, 2]
+
+
+async def test_a_cluster_gets_a_call_for_each_slot(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with opened(cluster.url) as storage:
+        calls = JoinedCalls(storage)
+        scripts = record_scripts(storage, monkeypatch)
+        keys = [b"{%d}joined%d" % (tag, number) for tag in range(4) for number in range(3)]
+        assert set(await asyncio.gather(*(begin(calls, key) for key in keys))) == {0}
+        assert [sent.is_joined for sent in scripts] == [True] * 4
+        for key in keys:
+            assert await storage.call(key, "DEL", key) == 1

@@ -130,7 +130,7 @@ class JobExecutor:
                 START_PERMIT.set(permit)
                 process = partial(process, start_by_s=permit.start_by_s)
             # Only a job with a `unique` key can be cancelled here, and that key is in a header.
-            if job.record.headers and await self._was_cancelled(job):
+            if job.record.headers and is_unique(job.record) and await self._was_cancelled(job):
                 job.finish()
             else:
                 await self._chain.run_attempt(process, job, job.record, job.attempt)
@@ -153,15 +153,12 @@ class JobExecutor:
                 self.has_room.set()
 
     async def _was_cancelled(self, job: LockedJob) -> bool:
-        """Return whether `Queue.cancel` has cancelled a job that is about to start.
+        """Return whether `Queue.cancel` has cancelled a job with a `unique` key that is about to start.
 
-        Only jobs with a `unique` key can be cancelled in that way. If such a job was not cancelled, this marks it as
-        begun in Redis, so that `Queue.cancel` cannot cancel it any more. If its topic was deleted, the job is abandoned
-        and counts as cancelled.
+        If not, this marks the job as begun in Redis, so that `Queue.cancel` cannot cancel it any more. If its topic was
+        deleted, the job is abandoned and counts as cancelled.
         """
         record = job.record
-        if not is_unique(record):
-            return False
         topic, partition = job.partition.share.topic_partition
         job_id = read_job_id(record)[:UNIQUE_KEY_BYTES_MAX]
         unique = read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
