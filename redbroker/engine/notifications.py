@@ -9,7 +9,7 @@ needs no lock and misses nothing:
 
     Log.read -> written 900          Notifications.wait({channel: 900}, missing 100)  ->  True at "… 1000"
 
-After the notification of a small batch, the message `batch <position and bytes> <counter>` can follow. It wakes nobody,
+After the notification of a small batch, the message `batch <position and bytes> <counter>` can follow. It ends no wait,
 and earlier versions ignore it (see `log/fetches.py`).
 
 If a partition has replicas, `gate` holds its notifications back. `advance` wakes the readers when the high watermark
