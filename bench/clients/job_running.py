@@ -16,7 +16,7 @@ from bench.clients import run
 from redbroker import RedBroker
 
 TURNS = 3
-JOBS = 10_000
+JOBS = 8_000
 AT_ONCE = 500
 
 Options = Callable[[int], dict[str, Any]]

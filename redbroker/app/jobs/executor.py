@@ -129,11 +129,12 @@ class JobExecutor:
                 HELD_BY_THREADS.set(permit)
                 START_PERMIT.set(permit)
                 process = partial(process, start_by_s=permit.start_by_s)
+            record = job.record
             # Only a job with a `unique` key can be cancelled here, and that key is in a header.
-            if job.record.headers and is_unique(job.record) and await self._was_cancelled(job):
-                job.finish()
+            if record.headers and is_unique(record) and not await call_with_retries(partial(self._begin_unique, job)):
+                job.finish()  # it was cancelled
             else:
-                await self._chain.run_attempt(process, job, job.record, job.attempt)
+                await self._chain.run_attempt(process, job, record, job.attempt)
         except asyncio.CancelledError:
             job.finish("return")  # put the job back into the queue; this does nothing if its lock was lost
         except KafkaError as error:
@@ -152,28 +153,23 @@ class JobExecutor:
             if len(jobs.running) + len(jobs.waiting) <= self.refill_threshold:
                 self.has_room.set()
 
-    async def _was_cancelled(self, job: LockedJob) -> bool:
-        """Return whether `Queue.cancel` has cancelled a job with a `unique` key that is about to start.
+    async def _begin_unique(self, job: LockedJob) -> bool:
+        """Mark a job with a `unique` key as begun in Redis, so that `Queue.cancel` cannot cancel it any more.
 
-        If not, this marks the job as begun in Redis, so that `Queue.cancel` cannot cancel it any more. If its topic was
-        deleted, the job is abandoned and counts as cancelled.
+        Returns False instead if it was cancelled before. If its topic was deleted, the job is abandoned and counts as
+        cancelled. Raises KafkaError.
         """
         record = job.record
         topic, partition = job.partition.share.topic_partition
         job_id = read_job_id(record)[:UNIQUE_KEY_BYTES_MAX]
         unique = read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
-
-        async def mark_as_begun() -> bool:
-            try:
-                return await self._store.begin_unique(topic, partition, record.offset, job_id, unique)
-            except KafkaError as error:
-                if error.code in TOPIC_DELETED_CODES:
-                    job.abandon()
-                    return False
-                raise
-
-        may_begin = await call_with_retries(mark_as_begun)
-        return not may_begin
+        try:
+            return await self._store.begin_unique(topic, partition, record.offset, job_id, unique)
+        except KafkaError as error:
+            if error.code in TOPIC_DELETED_CODES:
+                job.abandon()
+                return False
+            raise
 
     def _return_overdue_jobs(self) -> None:
         """Return the jobs that have waited here for `WAIT_S_MAX` to the queue. Set the timer again if others wait."""
