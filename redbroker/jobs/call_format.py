@@ -15,6 +15,8 @@ JSON_BYTES_MAX = 4 << 20
 """The most calls, and the most bytes of JSON, in one request."""
 CONSUMING_CALLS = ("read", "find", "scheduled", "cancel", "cancel_unique")
 """The calls that count for the quota to consume."""
+BATCH_CALLS = ("add_many", "register_many")
+"""The calls that store many jobs."""
 CONFIG = ConfigDict(val_json_bytes="base64", ser_json_bytes="base64", extra="forbid")
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import dataclasses
 import re
 from collections.abc import AsyncIterator, Collection, Iterable
 from functools import partial
@@ -301,7 +300,7 @@ class QueueChanges:
         await delayed.make_due_now(job.topic, record.partition, DelayedRecord(due_ms, job_id, job.delayed_key, batch))
         state = await self._load_state(job_id)
         if state is not None and state.sent and self.belongs_to_queue(state):
-            origin = dataclasses.replace(Origin.from_state(state), due_ms=due_ms)
+            origin = Origin.from_state(state)._replace(due_ms=due_ms)
             await self._results.note(job_id, self._queue, sent=origin.pack())
         return "done"
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict, dataclass, replace
+from typing import NamedTuple
 
 import orjson
 
@@ -27,8 +27,7 @@ REASONS = {
 }
 
 
-@dataclass(frozen=True)
-class Origin:
+class Origin(NamedTuple):
     """What the sender of a job with `result=` stores of it: its function and times, and where it is.
 
     Without `topic`, its position is unknown, as in a transaction. `due_ms` is 0 if it can start at once.
@@ -48,13 +47,13 @@ class Origin:
     def with_location(self, location: RecordLocation) -> Origin:
         """Return a copy with the topic, partition, offset and unique key of `location`."""
         topic, partition, _, offset, unique = location
-        return replace(
-            self, topic=topic.name, topic_id=str(topic.id), partition=partition, offset=offset, unique=unique
+        return self._replace(
+            topic=topic.name, topic_id=str(topic.id), partition=partition, offset=offset, unique=unique
         )
 
     def pack(self) -> bytes:
         """Return the JSON that is stored. It has `call` and `digest` only if they are not empty."""
-        fields = asdict(self)
+        fields = self._asdict()
         if not self.call:
             del fields["call"]
         if not self.digest:
@@ -65,7 +64,7 @@ class Origin:
     def from_state(cls, job: StoredJob) -> Origin:
         """Parse the origin in the state of a job, ignoring the fields of later versions. Without one, use defaults."""
         stored_fields = orjson.loads(job.sent or b"{}")
-        return cls(**{name: stored_fields[name] for name in cls.__dataclass_fields__ if name in stored_fields})
+        return cls(**{name: stored_fields[name] for name in cls._fields if name in stored_fields})
 
 
 def encode_no_result(job_id: str, queue: str, reason: str) -> bytes:

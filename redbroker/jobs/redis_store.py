@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import value_or_raise
 from redbroker.engine.log.log import Read, gather_results
-from redbroker.engine.shares.delayed import RecordLocation, new_id
+from redbroker.engine.shares.delayed import NewRecord, RecordLocation, new_id
 from redbroker.engine.shares.parking import park_jobs, wake_parked
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.results import second_id
@@ -23,7 +23,7 @@ from redbroker.jobs.changes import STORE_TIMEOUT_S, QueueChanges, replace_timest
 from redbroker.jobs.origin import Origin, encode_no_result
 from redbroker.jobs.records import NO_OFFSET, list_priority_topics, parse_function_name, wants_result
 from redbroker.jobs.repeated import call_with_retries
-from redbroker.jobs.store import KEEP_LOCK
+from redbroker.jobs.store import KEEP_LOCK, split_waiting_jobs
 from redbroker.jobs.timetable import clean_timetable, find_next_time_ms, split_timetable
 from redbroker.wire.record_set import count_headers
 from redbroker.wire.records import HEADER_BYTES, iter_records, read_header
@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.activity import Part
     from redbroker.engine.shares.deliveries import JobDelivery
     from redbroker.engine.shares.results import MayRun, Results, StoredJob
-    from redbroker.jobs.store import Ending, HeldLimit, OnDead, Wait
+    from redbroker.jobs.store import Ending, FirstState, HeldLimit, OnDead, Wait, WaitingJob
     from redbroker.machines.share_group import ShareHeartbeat
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.scheduler"))
@@ -87,27 +87,36 @@ class RedisStore:
         job keeps its unique key until it is acknowledged. But if its result is stored already, the new job takes the
         key over.
         """
-        store_job = partial(
-            self._delayed.add,
-            topic,
-            number,
-            self._queue,
-            data,
-            due_ms,
-            delay_ms=delay_ms,
-            id=id,
-            unique=unique,
-            findable=findable,
-        )
-        stored_id = await store_job()
-        other_job = await self._load_other_job(id, stored_id)
+        [stored_id] = await self.add_many(topic, number, [(id, due_ms, delay_ms, unique, len(data))], data, findable)
+        return stored_id
+
+    async def add_many(
+        self, topic: Topic, number: int, jobs: list[WaitingJob], data: bytes, findable: bool
+    ) -> list[str]:
+        """Store jobs as calls of `add` would, and return their results. `data` has their batches, one after another."""
+        records = split_waiting_jobs(jobs, data)
+        stored_ids = await self._delayed.add_many(topic, number, self._queue, records, findable=findable)
+        duplicate_indexes = [index for index, record in enumerate(records) if record.id != stored_ids[index]]
+        if duplicate_indexes:
+            results = await gather_results(
+                self._resolve_duplicate(topic, number, records[index], stored_ids[index]) for index in duplicate_indexes
+            )
+            for index, result in zip(duplicate_indexes, results, strict=True):
+                stored_ids[index] = value_or_raise(result)
+        return stored_ids
+
+    async def _resolve_duplicate(self, topic: Topic, number: int, record: NewRecord, stored_id: str) -> str:
+        """Return the result of `add` for a job whose unique key the job `stored_id` has. Store it if that has ended."""
+        other_job = await self._load_other_job(record.id, stored_id)
         if other_job and other_job.has_ended and self._changes.belongs_to_queue(other_job):
             if other_job.cancel:
                 # Complete the other job's cancellation first, because that needs the unique key to find the job.
                 keep_ms = Origin.from_state(other_job).keep_ms
-                await self.cancel(topic, number, stored_id, offset=NO_OFFSET, unique=unique, keep_ms=keep_ms)
-            stored_id = await store_job(ended=stored_id)
-            other_job = await self._load_other_job(id, stored_id)
+                await self.cancel(topic, number, stored_id, offset=NO_OFFSET, unique=record.unique, keep_ms=keep_ms)
+            [stored_id] = await self._delayed.add_many(
+                topic, number, self._queue, [record], findable=True, ended=stored_id
+            )
+            other_job = await self._load_other_job(record.id, stored_id)
         if self._changes.belongs_to_queue(other_job):
             return stored_id
         # The state under `stored_id` belongs to a job of another queue. This queue's job has its state under a second
@@ -148,6 +157,24 @@ class RedisStore:
         if topic is not None:
             origin = origin.with_location(RecordLocation(topic, number, id, offset, unique))
         await self._results.register(id, self._queue, origin.pack(), delay_ms, topic=origin.topic if durable else "")
+
+    async def register_many(self, topic: Topic | None, states: list[FirstState], durable: bool) -> None:
+        """Store the first states of jobs as calls of `register` without `data` would."""
+        topic_name = "" if topic is None else topic.name
+        topic_id = "" if topic is None else str(topic.id)
+        descriptions = []
+        for partition, id, offset, unique, function, keep_ms, due_ms, delay_ms, digest in states:
+            if topic is None:
+                origin = Origin(function, keep_ms, due_ms, digest=digest)
+            else:  # no keywords: they are slower, and this runs for each job
+                origin = Origin(function, keep_ms, due_ms, topic_name, topic_id, partition, offset, unique, "", digest)
+            descriptions.append((id, origin.pack(), delay_ms))
+        durable_topic = topic_name if durable else ""
+        others = await self._results.register_new(self._queue, descriptions, topic=durable_topic)
+        register = partial(self._results.register, topic=durable_topic)
+        results = await gather_results(register(id, self._queue, sent, delay_ms) for id, sent, delay_ms in others)
+        for result in results:
+            value_or_raise(result)
 
     async def read(self, id: str) -> StoredJob | None:
         return await self._results.read(id)

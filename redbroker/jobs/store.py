@@ -13,7 +13,7 @@ from pydantic import Field
 
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.activity import Part
-from redbroker.engine.shares.delayed import APPENDED, ID_CHARACTERS, UNIQUE_KEY_BYTES_MAX
+from redbroker.engine.shares.delayed import APPENDED, ID_CHARACTERS, UNIQUE_KEY_BYTES_MAX, NewRecord
 from redbroker.engine.shares.deliveries import JobDelivery
 from redbroker.engine.shares.results import MayRun, StoredJob
 from redbroker.engine.shares.shares import ACKNOWLEDGEMENTS_PER_CALL_MAX, Acknowledgement, AcquiredRange, ShareLimits
@@ -32,6 +32,8 @@ SPAN_MS_MAX = 31 * 86_400_000
 LIMITED_FUNCTIONS_MAX = 200
 PERMITS_PER_CALL_MAX = 1_000
 PARKED_PER_CALL_MAX = 500
+JOBS_PER_CALL_MAX = 100
+"""The most jobs in a call of `Calls.add_many` or `Calls.register_many`."""
 KEEP_LOCK = -1
 """For `lock_ms` of `Calls.note`: do not change for how long the job counts as running."""
 Id = Annotated[str, Field(pattern=f"^[0-9a-f]{{{ID_CHARACTERS}}}$")]
@@ -43,6 +45,10 @@ Offset = Annotated[int, Field(ge=-1, le=2**53)]
 Count = Annotated[int, Field(ge=0, le=IN_FLIGHT_MAX)]
 Ending = tuple[Literal["accept", "release", "return", "renew"], Offset, Offset, Ms]
 """An acknowledgement: its type, its first and last offset, and its delay."""
+WaitingJob = tuple[Id, Ms, Ms, BoundedString, Annotated[int, Field(ge=0)]]
+"""The arguments `id`, `due_ms`, `delay_ms` and `unique` of `Calls.add`, and the size of its `data`."""
+FirstState = tuple[int, Id, Offset, BoundedString, BoundedString, Ms, Ms, Ms, Digest]
+"""The arguments of `Calls.register` from `number` to `delay_ms`, and `digest`."""
 Word = Annotated[str, Field(max_length=200, pattern=r"^[^\x00-\x20]*$")]
 """The name of a function or a member. Scripts separate such names with spaces."""
 LimitNumber = Annotated[int, Field(ge=0, le=LIMIT_MAX)]
@@ -50,6 +56,18 @@ HeldLimit = tuple[Word, LimitNumber, Annotated[int, Field(ge=0, le=SPAN_MS_MAX)]
 """The name of a function, the fields of its `Limit`, and how many jobs the member runs under it."""
 Wait = Callable[[], Coroutine[Any, Any, object]]
 Partitions = Sequence[tuple[Topic, int]]
+
+
+def split_waiting_jobs(jobs: Sequence[WaitingJob], data: bytes) -> list[NewRecord]:
+    """Return the jobs of `Calls.add_many`, each with its batch. Raises ValueError if their sizes do not add up."""
+    records = []
+    start = 0
+    for id, due_ms, delay_ms, unique, size in jobs:
+        records.append(NewRecord(id, due_ms, delay_ms, unique, data[start : start + size]))
+        start += size
+    if start != len(data):
+        raise ValueError("The sizes of the jobs do not add up to that of the data.")
+    return records
 
 
 class ResultDroppedError(Exception):
@@ -86,6 +104,19 @@ class Calls(Protocol):
         no unique key.
         """
 
+    async def add_many(
+        self,
+        topic: Topic,
+        number: int,
+        jobs: Annotated[list[WaitingJob], Field(min_length=1, max_length=JOBS_PER_CALL_MAX)],
+        data: bytes,
+        findable: bool,
+    ) -> list[str]:
+        """Store jobs as calls of `add` would, and return their results. `data` has their batches, one after another.
+
+        If one of the jobs is invalid, none is stored.
+        """
+
     async def register(
         self,
         topic: Topic | None,
@@ -107,6 +138,14 @@ class Calls(Protocol):
         `durable` waits for as many copies as the topic has. `data` is the value of the job, or empty. `digest`
         identifies that value, if the job has no offset yet.
         """
+
+    async def register_many(
+        self,
+        topic: Topic | None,
+        states: Annotated[list[FirstState], Field(min_length=1, max_length=JOBS_PER_CALL_MAX)],
+        durable: bool,
+    ) -> None:
+        """Store the first states of jobs as calls of `register` without `data` would."""
 
     async def schedule(self, topic: Topic, name: BoundedString, text: BoundedString, data: bytes) -> bool:
         """Store a schedule that sends the batch `data` at the times `text`. It replaces any with its name.

@@ -51,6 +51,8 @@ ARGUMENTS = {
     "wanted": [0],
     "offsets": [0],
     "counts": {"f": 1},
+    "jobs": [[ID, 0, 0, "", len(a_batch())]],
+    "states": [[0, ID, -1, "", "f", 60_000, 0, 0, ""]],
 }
 Call = call_queues.API.request.struct("calls")
 Partition = lock_jobs.API.request.struct("partitions")
@@ -89,7 +91,7 @@ class Team:
         """The result, or the error code."""
         queue = given.pop("queue", self.topic.name)
         topic = given.pop("topic", self.topic)
-        data = given.pop("data", a_batch() if call in ("add", "schedule") else b"=1")
+        data = given.pop("data", a_batch() if call in ("add", "add_many", "schedule") else b"=1")
         usual = {
             key: each for key, each in (ARGUMENTS | {"level": queue}).items() if key in get_call_format(call).types
         }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -111,6 +112,8 @@ def warn_of_timetable(every: Duration | None, tz: str) -> None:
 
 def _parse_start_time(delay: Duration | None, at: datetime | None) -> StartTime:
     """Return when a job can start, by the arguments of `send`. Raises ValueError if they are wrong."""
+    if at is None and isinstance(delay, str):
+        return _parse_delay_string(delay)
     if at is None:
         return IMMEDIATELY if delay is None else StartTime(delay_ms=to_ms("delay", delay))
     if delay is not None:
@@ -120,6 +123,12 @@ def _parse_start_time(delay: Duration | None, at: datetime | None) -> StartTime:
     if at.tzinfo is None:
         raise ValueError(f"at = {at!r} has no time zone. Fix: at=datetime(…, tzinfo=ZoneInfo('Europe/Berlin')).")
     return StartTime(due_ms=max(1, round(at.timestamp() * 1000)))  # 0 would mean that it has no time
+
+
+@functools.lru_cache(maxsize=256)
+def _parse_delay_string(delay: str) -> StartTime:
+    """Return the start after a delay such as "30s". It is cached, because parsing takes a tenth of a send."""
+    return StartTime(delay_ms=to_ms("delay", delay))
 
 
 def check_user_headers(headers: Any) -> Any:

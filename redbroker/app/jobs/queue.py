@@ -37,6 +37,7 @@ from redbroker.app.jobs.declaration import FunctionDeclaration
 from redbroker.app.jobs.job_results import find_result_type
 from redbroker.app.jobs.plain import build_unsupported_error, check_limits_supported, prepare_kafka_group
 from redbroker.app.jobs.sent_job import SentJob
+from redbroker.app.jobs.stores import has_only_kafka_apis
 from redbroker.app.jobs.waiting_jobs import WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
 from redbroker.app.sending.handler_call import runs_in_app_loop
@@ -284,7 +285,7 @@ class Queue(Generic[V]):
         if every is None and tz != "UTC":
             warn_of_timetable(every, tz)
         needs_redbroker = delay is not None or at or unique or result
-        if needs_redbroker and self._waiting_jobs.store.has_only_kafka_apis:
+        if needs_redbroker and has_only_kafka_apis(self.sender, self.name):
             raise build_unsupported_error(self.name, "delay=, at=, every=, unique= or result=")
         outbox_sends = self.sender.outbox_sends
         if outbox_sends is not None:
@@ -332,7 +333,7 @@ class Queue(Generic[V]):
             job_headers.append((RESULT_HEADER, keep_header))
         if unique:
             job_headers.append((UNIQUE_HEADER, unique))
-        headers = join_headers(user_headers, job_headers)
+        headers = join_headers(user_headers, job_headers) if user_headers else job_headers
 
         location = None  # it stays unknown if the job is buffered, and with acks=0
         if start.is_later or unique:  # the job first waits in Redis, outside of the topic

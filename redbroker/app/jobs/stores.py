@@ -5,11 +5,13 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, cast
 
 from redbroker.engine import Engine
+from redbroker.engine.keys import ResultKeys
 from redbroker.jobs.changes import STORE_TIMEOUT_S
 from redbroker.jobs.redis_store import RedisStore
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
+    from redbroker.engine.storage import Address
     from redbroker.jobs.store import QueueStore
     from redbroker.remote.engine import RemoteEngine
 
@@ -25,6 +27,19 @@ def get_queue_store(sender: Sender, queue: str) -> QueueStore:
     if isinstance(engine, Engine):
         return RedisStore(engine, queue, timeout_s)
     return cast("RemoteEngine", engine).queue_store(queue, timeout_s)
+
+
+def has_only_kafka_apis(sender: Sender, queue: str) -> bool:
+    """Return `QueueStore.has_only_kafka_apis`. On Redis, this creates no store, so each send can afford it."""
+    return not isinstance(sender.engine, Engine) and get_queue_store(sender, queue).has_only_kafka_apis
+
+
+def find_state_master(sender: Sender, job_id: str) -> Address | None:
+    """Return the master that has the state of a job, if the app itself uses several. Otherwise return None."""
+    engine = sender.engine
+    if isinstance(engine, Engine) and engine.storage.cluster:
+        return engine.storage.master_of(ResultKeys(engine.settings.key_prefix, job_id).result)
+    return None
 
 
 def get_store_timeout_s(sender: Sender) -> float:

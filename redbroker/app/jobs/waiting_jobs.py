@@ -9,18 +9,17 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from dataclasses import replace
-from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.jobs.checked_options import warn_of_worker_limits
-from redbroker.app.jobs.stores import get_queue_store, get_store_timeout_s
+from redbroker.app.jobs.stores import find_state_master, get_queue_store, get_store_timeout_s
+from redbroker.app.sending.send_batches import SendBatches
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.partitioning import choose_partition_for_key
-from redbroker.engine.shares.delayed import RecordLocation
+from redbroker.engine.shares.delayed import NewRecord, RecordLocation
 from redbroker.engine.shares.deliveries import digest_value
 from redbroker.jobs.option_rules import SCHEDULES_MAX
 from redbroker.jobs.origin import Origin
@@ -28,6 +27,7 @@ from redbroker.jobs.records import NO_OFFSET, UNIQUE_PARTITION
 from redbroker.jobs.redis_store import RedisStore
 from redbroker.jobs.repeated import BACKOFF_S, call_with_retries
 from redbroker.jobs.timetable import encode_timetable
+from redbroker.wire.partitioner import choose_partition
 from redbroker.wire.records import Record, build_batch
 
 if TYPE_CHECKING:
@@ -36,11 +36,34 @@ if TYPE_CHECKING:
     from redbroker.base.durations import Duration
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.jobs.store import QueueStore
+    from redbroker.jobs.store import FirstState, QueueStore
 
 __all__ = ["WaitingJobs"]
 
 log = logging.getLogger(get_earlier_logger_name(__name__))
+
+
+class NewJob(NamedTuple):
+    """A job for `WaitingJobs.add`. `due_by_app_ms` is its due time by the clock of this process.
+
+    `partition` was chosen among `partition_count` partitions. That is 0 if the topic was missing.
+    """
+
+    topic: str
+    key: bytes | None
+    record: NewRecord
+    findable: bool
+    due_by_app_ms: int
+    partition: int
+    partition_count: int
+
+
+class Registration(NamedTuple):
+    """The first state of a job for `WaitingJobs.register`. `call` is the value of the job, or empty."""
+
+    topic: Topic | None
+    state: FirstState
+    call: str
 
 
 class WaitingJobs:
@@ -50,6 +73,8 @@ class WaitingJobs:
         self._sender = sender
         self._options = options
         self._timeout_s = get_store_timeout_s(sender)
+        self._new_jobs = SendBatches(self._store_jobs, self._timeout_s)
+        self._registrations = SendBatches(self._store_states, self._timeout_s)
 
     async def add(
         self, record: EncodedRecord, due_ms: int, delay_ms: int, id: str, unique: str, origin: Origin | None
@@ -62,30 +87,16 @@ class WaitingJobs:
         """
         due_by_app_ms = due_ms or self._sender.clock.now_ms() + delay_ms
         batch = build_job_batch(record, due_by_app_ms)
-
-        async def store_job() -> RecordLocation:
-            topic = await self._sender.ensure_topic(record.topic)
-            # Without a key, the id chooses the partition, so that a retry of this call goes to the same one.
-            key = id.encode() if record.key is None else record.key
-            partition = UNIQUE_PARTITION if unique else choose_partition_for_key(key, topic.partitions)
-            written = await self._sender.engine.lost_writes.watch_epoch(topic, partition)
-            stored_id = await self.store.add(
-                topic,
-                partition,
-                id,
-                batch,
-                due_ms=due_ms,
-                delay_ms=delay_ms,
-                unique=unique,
-                findable=origin is not None,
-            )
-            now_ms = self._sender.clock.now_ms()
-            due_s = asyncio.get_running_loop().time() + (due_by_app_ms - now_ms) / 1000
-            written.note_delayed_job(now_ms, due_s)
-            return RecordLocation(topic, partition, stored_id, unique=unique)
-
+        new_record = NewRecord(id, due_ms, delay_ms, unique, batch)
+        topic = self._sender.engine.topics.get(record.topic)
+        partition_count = 0 if topic is None else topic.partitions
+        partition = choose_job_partition(new_record, record.key, partition_count)
+        findable = origin is not None
+        job = NewJob(record.topic, record.key, new_record, findable, due_by_app_ms, partition, partition_count)
+        # Each partition has batches of its own, so that a master that is down delays only its own jobs.
+        destination = record.topic, partition, partition_count, findable
         try:
-            location = await call_with_retries(store_job, self._timeout_s)
+            location = await self._new_jobs.send(destination, job, len(batch))
         except KafkaError as error:
             failed_record = ProducerRecord(
                 record.topic, record.value, record.key, record.headers, partition=None, timestamp_ms=due_by_app_ms
@@ -93,37 +104,89 @@ class WaitingJobs:
             raise DeliveryError(error.code, error.message, failed_record) from error
         is_new = location.id == id  # otherwise, an earlier job has the same `unique` key
         if origin is not None and is_new:
-            await self.register(id, replace(origin, digest=digest_value(record.value)), location)
+            await self.register(id, origin, location, digest=digest_value(record.value))
         return location
 
-    async def register(self, job_id: str, origin: Origin, location: RecordLocation | None) -> None:
+    async def _store_jobs(self, jobs: list[NewJob]) -> list[RecordLocation]:
+        """Store jobs for which the same partition was chosen, and return where they are.
+
+        If the topic has another number of partitions by now, each job gets its partition again.
+        """
+        topic = await self._sender.ensure_topic(jobs[0].topic)
+        if topic.partitions == jobs[0].partition_count:
+            return await self._store_in_partition(topic, jobs[0].partition, jobs)
+        locations = []
+        for job in jobs:
+            partition = choose_job_partition(job.record, job.key, topic.partitions)
+            locations += await self._store_in_partition(topic, partition, [job])
+        return locations
+
+    async def _store_in_partition(self, topic: Topic, partition: int, jobs: list[NewJob]) -> list[RecordLocation]:
+        """Store jobs with one call, watch their partition for losses, and return where they are."""
+        written = await self._sender.engine.lost_writes.watch_epoch(topic, partition)
+        records = [job.record for job in jobs]
+        findable = jobs[0].findable
+        if len(records) == 1:  # all workers know this call
+            id, due_ms, delay_ms, unique, batch = records[0]
+            stored_ids = [await self.store.add(topic, partition, id, batch, due_ms, delay_ms, unique, findable)]
+        else:
+            rows = [(id, due_ms, delay_ms, unique, len(batch)) for id, due_ms, delay_ms, unique, batch in records]
+            batches = b"".join(record.batch for record in records)
+            stored_ids = await self.store.add_many(topic, partition, rows, batches, findable)
+        now_ms = self._sender.clock.now_ms()
+        last_due_ms = max(job.due_by_app_ms for job in jobs)
+        last_due_s = asyncio.get_running_loop().time() + (last_due_ms - now_ms) / 1000
+        written.note_delayed_job(now_ms, last_due_s)
+        return [
+            RecordLocation(topic, partition, stored_id, NO_OFFSET, record.unique)
+            for record, stored_id in zip(records, stored_ids, strict=True)
+        ]
+
+    async def register(self, job_id: str, origin: Origin, location: RecordLocation | None, *, digest: str = "") -> None:
         """Store the first state of a job with `result=`, so that `app.job(id)` finds it.
 
-        `location` is None if it is unknown. The job itself is stored already, so an error is only logged.
+        `location` is None if it is unknown. `digest` replaces that of `origin`. The job itself is stored already, so an
+        error is only logged.
         """
         unknown_location = (None, 0, job_id, NO_OFFSET, "")  # without a topic, the store knows only the id
         topic, partition, stored_id, offset, unique = location or unknown_location
         delay_ms = max(0, origin.due_ms - self._sender.clock.now_ms())
-        store_state = partial(
-            self.store.register,
-            topic,
-            partition,
-            stored_id,
-            offset,
-            unique,
-            function=origin.function,
-            keep_ms=origin.keep_ms,
-            due_ms=origin.due_ms,
-            delay_ms=delay_ms,
-            durable=self._sender.config.acks == -1,  # Kafka's value for acks=all
-            data=origin.call.encode(),
-            digest=origin.digest,
-        )
+        digest = digest or origin.digest
+        state = partition, stored_id, offset, unique, origin.function, origin.keep_ms, origin.due_ms, delay_ms, digest
+        topic_id = None if topic is None else topic.id.int
+        destination: object = topic_id, find_state_master(self._sender, stored_id)
+        if origin.call:
+            destination = object()  # it goes alone, because `register_many` stores no values
         try:
-            await call_with_retries(store_state, self._timeout_s)
+            await self._registrations.send(destination, Registration(topic, state, origin.call), len(unique))
         except KafkaError as error:
             queue = self._options.name
             log.warning("Queue %s: job %s is stored, but has no status until it begins: %s", queue, job_id, error)
+
+    async def _store_states(self, registrations: list[Registration]) -> list[None]:
+        """Store the first states of jobs of one topic with one call."""
+        topic, state, call = registrations[0]
+        durable = self._sender.config.acks == -1  # Kafka's value for acks=all
+        if len(registrations) == 1:  # all workers know this call
+            partition, job_id, offset, unique, function, keep_ms, due_ms, delay_ms, digest = state
+            await self.store.register(
+                topic,
+                partition,
+                job_id,
+                offset,
+                unique,
+                function=function,
+                keep_ms=keep_ms,
+                due_ms=due_ms,
+                delay_ms=delay_ms,
+                durable=durable,
+                data=call.encode(),
+                digest=digest,
+            )
+        else:
+            states = [registration.state for registration in registrations]
+            await self.store.register_many(topic, states, durable)
+        return [None] * len(registrations)
 
     async def schedule(self, record: EncodedRecord, every: Duration, tz: str, unique: str) -> None:
         """Store a schedule with the name `unique`. It replaces one with the same name, of any priority."""
@@ -166,6 +229,17 @@ class WaitingJobs:
         if topic is None:
             raise RuntimeError(f"The topic {name} was deleted. Fix: restart the app, which creates it.")
         return topic
+
+
+def choose_job_partition(record: NewRecord, key: bytes | None, partition_count: int) -> int:
+    """Return the partition of a waiting job. Without a key, its id chooses, so that a retry goes to the same one."""
+    if record.unique:
+        return UNIQUE_PARTITION
+    if partition_count <= 1:
+        return 0
+    if key is None:
+        return choose_partition(record.id.encode(), partition_count)  # ids would only crowd keys out of the cache
+    return choose_partition_for_key(key, partition_count)
 
 
 def build_job_batch(record: EncodedRecord, timestamp_ms: int) -> bytes:

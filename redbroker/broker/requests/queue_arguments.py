@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 
 import orjson
@@ -10,7 +11,7 @@ from pydantic import Field, TypeAdapter
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import Topic
 from redbroker.jobs.option_rules import SCHEDULES_MAX, find_worker_error
-from redbroker.jobs.store import SPAN_MS_MAX, BoundedString, LimitNumber, Ms, Word
+from redbroker.jobs.store import SPAN_MS_MAX, BoundedString, LimitNumber, Ms, WaitingJob, Word, split_waiting_jobs
 from redbroker.wire.record_set import count_headers
 from redbroker.wire.records import HEADER_BYTES, build_batch, iter_records
 from redbroker.wire.validation import check_produced
@@ -21,6 +22,8 @@ if TYPE_CHECKING:
 VALUES_MAX = 50
 VALUES_MAX_BY_CALL = {
     "acknowledge": 2_600,
+    "add_many": 650,
+    "register_many": 1_050,
     "report": 2_100,
     "send_due": 600,
     "take_permits": 2_300,
@@ -93,6 +96,19 @@ def rebuild_job_batch(topic: Topic, batch: bytes, due_ms: int) -> bytes:
     if topic.compacted and record.key is None:
         raise KafkaError(ErrorCode.INVALID_RECORD, "In a compacted topic, a job must have a key.")
     return build_batch([record._replace(offset=0, timestamp=due_ms)])
+
+
+def rebuild_job_batches(
+    topic: Topic, jobs: Sequence[WaitingJob], data: bytes, now_ms: int
+) -> tuple[list[WaitingJob], bytes]:
+    """Return the `jobs` and `data` of `Calls.add_many` with new batches. Raise as `rebuild_job_batch` does."""
+    rebuilt_jobs = []
+    batches = []
+    for id, due_ms, delay_ms, unique, batch in split_waiting_jobs(jobs, data):
+        rebuilt_batch = rebuild_job_batch(topic, batch, due_ms or now_ms + delay_ms)
+        rebuilt_jobs.append((id, due_ms, delay_ms, unique, len(rebuilt_batch)))
+        batches.append(rebuilt_batch)
+    return rebuilt_jobs, b"".join(batches)
 
 
 def check_report(part: str, report_json: bytes) -> None:

@@ -11,7 +11,13 @@ from pydantic import ValidationError
 
 from redbroker.base.durations import JOB_WAIT_MS_MAX
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
-from redbroker.broker.requests.queue_arguments import check_report, check_schedule, check_value_count, rebuild_job_batch
+from redbroker.broker.requests.queue_arguments import (
+    check_report,
+    check_schedule,
+    check_value_count,
+    rebuild_job_batch,
+    rebuild_job_batches,
+)
 from redbroker.broker.requests.queue_permissions import (
     CALL_PERMISSIONS,
     MEMBER_PERMISSIONS,
@@ -24,10 +30,10 @@ from redbroker.broker.requests.queue_quotas import get_user_semaphore, limit_and
 from redbroker.broker.requests.queue_results import QueueResults
 from redbroker.engine.loads import count_load
 from redbroker.engine.metadata.topic import Topic
-from redbroker.jobs.call_format import CALLS_MAX, CONSUMING_CALLS, get_call_format
+from redbroker.jobs.call_format import BATCH_CALLS, CALLS_MAX, CONSUMING_CALLS, get_call_format
 from redbroker.jobs.records import list_priority_topics, to_state_id
 from redbroker.jobs.redis_store import RedisStore
-from redbroker.jobs.store import Ending, ResultDroppedError
+from redbroker.jobs.store import Ending, FirstState, ResultDroppedError
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
 
@@ -38,6 +44,7 @@ if TYPE_CHECKING:
 LOADING_CALLS = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_unique")
 """The calls that load whole jobs."""
 LOADING_AT_ONCE = 8
+BATCHES_AT_ONCE = 8
 FREE_CALLS = frozenset({"create", "acknowledge", "copied", "take_permits", "park", "wake"})
 """The calls that count for no quota of bytes."""
 CANCELLED_JOB_ARGUMENTS = {"cancel": "id", "cancel_unique": "unique"}
@@ -71,6 +78,9 @@ async def run_call(call: Any, ctx: RequestContext) -> bytes:
     if call_name in LOADING_CALLS:  # these load whole jobs, so fewer may run at a time
         category = call_name
         concurrent_max = LOADING_AT_ONCE
+    elif call_name in BATCH_CALLS:
+        category = "batch"
+        concurrent_max = BATCHES_AT_ONCE
     else:
         # Calls of processes that run jobs have their own category, so that calls that send jobs cannot delay them.
         category = "member" if permissions is MEMBER_PERMISSIONS else "call"
@@ -159,8 +169,14 @@ async def parse_arguments(call: Any, topics: Sequence[Topic], ctx: RequestContex
         # Without a `due_ms`, the job is due after `delay_ms` from now.
         due_ms = arguments.get("due_ms") or int(time() * 1000) + arguments.get("delay_ms", 0)
         data = rebuild_job_batch(arguments["topic"], data, due_ms)
+    elif call_name == "add_many":
+        now_ms = int(time() * 1000)
+        arguments["jobs"], data = rebuild_job_batches(arguments["topic"], arguments["jobs"], data, now_ms)
     else:
         check_data(call_name, data)
+
+    if call_name == "register_many":
+        arguments["states"] = await parse_first_states(call, arguments["states"], arguments["topic"], ctx)
 
     # `level` is the name of the topic of the job's priority.
     if call_name == "end" and arguments["level"] not in list_priority_topics(call.queue):
@@ -181,6 +197,20 @@ async def parse_arguments(call: Any, topics: Sequence[Topic], ctx: RequestContex
     if "data" in parameter_types:
         return arguments | {"data": data}
     return arguments
+
+
+async def parse_first_states(
+    call: Any, states: Sequence[FirstState], topic: Topic | None, ctx: RequestContext
+) -> list[FirstState]:
+    """Return the states of `register_many` with the limits of `register`. Raise KafkaError for a wrong partition."""
+    if topic is not None:
+        partitions = [partition for partition, *_ in states]
+        for partition in (min(partitions), max(partitions)):
+            await find_call_topic(call, [topic], partition, ctx)
+    return [
+        (partition, id, offset, unique, function, min(keep_ms, JOB_WAIT_MS_MAX), due_ms, delay_ms, digest)
+        for partition, id, offset, unique, function, keep_ms, due_ms, delay_ms, digest in states
+    ]
 
 
 async def find_call_topic(call: Any, topics: Sequence[Topic], partition: int, ctx: RequestContext) -> Topic:

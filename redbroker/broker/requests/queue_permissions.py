@@ -20,7 +20,7 @@ READER_PERMISSIONS = (Permission.READ_TOPIC,)
 MEMBER_PERMISSIONS = (Permission.READ_GROUP, Permission.READ_TOPIC)
 CALL_PERMISSIONS: dict[str, Sequence[Permission]] = {
     "create": (Permission.DESCRIBE_TOPIC, Permission.DESCRIBE_CONFIGS_GROUP),
-    **dict.fromkeys(("add", "register"), SENDER_PERMISSIONS),
+    **dict.fromkeys(("add", "add_many", "register", "register_many"), SENDER_PERMISSIONS),
     # A schedule can replace another one, and its jobs use the quota of the members.
     "schedule": (*SENDER_PERMISSIONS, *MEMBER_PERMISSIONS),
     **dict.fromkeys(("read", "find", "scheduled"), READER_PERMISSIONS),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
@@ -25,7 +26,7 @@ from redbroker.jobs.records import list_priority_topics
 if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
     from redbroker.engine.shares.deliveries import JobDelivery
-    from redbroker.engine.shares.results import StoredJob
+    from redbroker.engine.shares.results import Description, StoredJob
 
 DELIVERY_CHARACTERS_MAX = 64
 MEMORY_SHARE_MAX = 1.02
@@ -88,6 +89,18 @@ class QueueResults:
         Such an entry only exists if a job of another queue already used `job_id` when the user stored its job.
         """
         return digest(f"user {job_id} {self._ctx.session.principal}")
+
+    async def register_new(self, queue: str, descriptions: Sequence[Description], *, topic: str) -> list[Description]:
+        """Register the jobs for which none of the rules of `_change_job` applies, and return the others.
+
+        The rules apply if Redis is short of memory, if the queue has no topic, or if a job has a second id.
+        """
+        if self._ctx.engine.pressure.is_memory_short or not await self._has_topic():
+            return list(descriptions)
+        second_ids = [second_id(job_id, queue) for job_id, _, _ in descriptions]
+        if await self._results.has_any_state(second_ids):
+            return list(descriptions)
+        return await self._results.register_new(queue, descriptions, topic=topic)
 
     def __getattr__(self, method_name: str) -> Any:
         """Return a function that calls the method of `Results` with this name through `_change_job`.

@@ -1,51 +1,100 @@
--- delay: stores a record that is appended to the log later, when it is due.
+-- delay: stores records that are appended to the log later, when they are due. It returns an id for each.
 --
--- It is due at `due_ms`. If that is 0, it is due `delay_ms` from now, so that the clock of the sender does not matter.
+-- A record is due at `due_ms`. If that is 0, it is due `delay_ms` from now, so that the clock of the sender does not
+-- matter.
 --
--- The record has an `id` of 16 characters, the same if a call is repeated, which is possible for two minutes after the
+-- A record has an `id` of 16 characters, the same if a call is repeated, which is possible for two minutes after the
 -- record is in the log.
 --
--- If `unique_key` is not empty, and a record that has it is not finished by the group, nothing is stored and `id` is
+-- If `unique_key` is not empty, and a record that has it is not finished by the group, nothing is stored and the id is
 -- that of the other record. But the record `ended_id` does not keep its key: its job has ended, and a result is stored
 -- before its record is finished.
 --
 -- KEYS     state shares held delayed delayed_batches unique
--- ARGV     topic_id group id due_ms:int delay_ms:int unique_key ended_id batch
--- RETURNS  id
+-- ARGV     topic_id group ended_id
+-- REST     id due_ms delay_ms unique_key batch
+-- RETURNS  id...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock share_ranges delayed write_for_wait
 
 local NUMBERS = 2147483648 -- so many fit in a batch
-local SAMPLES = 5 -- each call looks at so many unique keys, and deletes those that are free
+local SAMPLES = 5 -- for each new unique key, a call looks at up to so many others, and deletes those that are free
+local SAMPLES_AT_ONCE = 25
+local FIELDS = 5 -- the arguments of one record
 
-local stored_topic_id, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
+local stored_topic_id, local_start, first_offset, stored_delays =
+  unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'delays'))
 if stored_topic_id ~= topic_id then return wrong_topic(stored_topic_id) end
-if is_done(delayed, id) or redis.call('HEXISTS', delayed_batches, id) == 1 then
-  write_for_wait(unique)
-  return id
-end
-if due_ms == 0 then due_ms = clock() + delay_ms end
+local now = clock()
+local now_text = string.format('%.0f', now)
+local delays = tonumber(stored_delays or 0)
+-- The new records are collected as the arguments of one command for each key.
+local times_and_members, ids_and_batches, keys_and_entries = {}, {}, {}
+local new_members, new_owners = {}, {} -- their members of `delayed` by id, and their ids by unique key
 
 -- Returns whether the unique key of the record at an offset is free again. The offset is -1 while it is delayed.
 local function is_free(offset)
   return offset >= 0 and is_finished(shares, group, held, tonumber(first_offset or local_start), offset)
 end
 
-if unique_key ~= '' then
-  local other_id, offset = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
-  if other_id and other_id ~= ended_id and (other_id == id or not is_free(tonumber(offset))) then
-    write_for_wait(unique)
-    return other_id
-  end
-  local samples = redis.call('HRANDFIELD', unique, SAMPLES, 'WITHVALUES')
-  for i = 1, #samples, 2 do
-    local sample_offset = tonumber(string.match(samples[i + 1], '^%S+ (%-?%d+)'))
-    if is_free(sample_offset) then redis.call('HDEL', unique, samples[i]) end
-  end
-  redis.call('HSET', unique, unique_key, id .. ' -1')
+-- Appends two values to a list.
+local function add_pair(list, first, second)
+  local length = #list
+  list[length + 1], list[length + 2] = first, second
 end
 
-local number = redis.call('HINCRBY', state, 'delays', 1) % NUMBERS
-store_delayed(delayed, delayed_batches, id, unique_key, due_ms, with_number(batch, number))
-if redis.call('ZRANGE', delayed, 0, 0)[1] == id .. unique_key then announce_delayed(shares) end
-return id
+-- Collects a record, unless it is stored already or its unique key is taken. Returns the id for the reply.
+local function add_record(id, due_ms, delay_ms, unique_key, batch)
+  if new_members[id] then return id end
+  if is_done(delayed, id) or redis.call('HEXISTS', delayed_batches, id) == 1 then return id end
+  if unique_key ~= '' then
+    if new_owners[unique_key] then return new_owners[unique_key] end
+    local entry = redis.call('HGET', unique, unique_key)
+    if entry then
+      local other_id, offset = string.match(entry, '^(%S+) (%-?%d+)')
+      local is_taken = other_id and other_id ~= ended_id and (other_id == id or not is_free(tonumber(offset)))
+      if is_taken then return other_id end
+    end
+    new_owners[unique_key] = id
+    add_pair(keys_and_entries, unique_key, id .. ' -1')
+  end
+  if due_ms == '0' then due_ms = delay_ms == '0' and now_text or string.format('%.0f', now + tonumber(delay_ms)) end
+  delays = delays + 1
+  new_members[id] = id .. unique_key
+  add_pair(times_and_members, due_ms, new_members[id])
+  add_pair(ids_and_batches, id, with_number(batch, delays % NUMBERS))
+  return id
+end
+
+-- Looks at up to `count` random unique keys, and deletes those that are free. It stops at a sample without any.
+local function delete_free_keys(count)
+  for looked_at = 0, count - 1, SAMPLES_AT_ONCE do
+    local samples = redis.call('HRANDFIELD', unique, math.min(SAMPLES_AT_ONCE, count - looked_at), 'WITHVALUES')
+    local free_keys = {}
+    for i = 1, #samples, 2 do
+      local offset = tonumber(string.match(samples[i + 1], '^%S+ (%-?%d+)'))
+      if is_free(offset) then free_keys[#free_keys + 1] = samples[i] end
+    end
+    if #free_keys == 0 then return end
+    redis.call('HDEL', unique, unpack(free_keys))
+  end
+end
+
+local ids = {}
+for position = REST, #ARGV, FIELDS do
+  ids[#ids + 1] = add_record(unpack(ARGV, position, position + FIELDS - 1))
+end
+if next(new_members) == nil then
+  write_for_wait(unique) -- not earlier: after it, a full Redis would accept new records
+  return ids
+end
+redis.call('ZADD', delayed, 'NX', unpack(times_and_members))
+redis.call('HSET', delayed_batches, unpack(ids_and_batches))
+redis.call('HSET', state, 'delays', string.format('%.0f', delays))
+if #keys_and_entries > 0 then
+  redis.call('HSET', unique, unpack(keys_and_entries))
+  delete_free_keys(SAMPLES * math.floor(#keys_and_entries / 2))
+end
+local first_member = redis.call('ZRANGE', delayed, 0, 0)[1]
+if new_members[string.sub(first_member, 1, ID)] then announce_delayed(shares) end
+return ids

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.shares import Shares
-    from redbroker.engine.storage import Storage
+    from redbroker.engine.storage import Argument, Storage
 
 ID_CHARACTERS = 16
 UNIQUE_KEY_BYTES_MAX = 1_000
@@ -52,6 +52,16 @@ class DelayedRecord(NamedTuple):
     def unique(self) -> str:
         """The unique key that the sender has chosen. It is empty if `key` was only generated from the id."""
         return self.key.removeprefix(make_lookup_key(self.id))
+
+
+class NewRecord(NamedTuple):
+    """A record for `Delayed.add_many`. `Delayed.add` describes its fields."""
+
+    id: str
+    due_ms: int
+    delay_ms: int
+    unique: str
+    batch: bytes
 
 
 class CancelledRecord(NamedTuple):
@@ -168,17 +178,28 @@ class Delayed:
 
         With `findable`, `find` can look the record up by its id even if it has no `unique` key.
         """
-        if len(unique.encode()) > UNIQUE_KEY_BYTES_MAX:
-            raise KafkaError(ErrorCode.INVALID_REQUEST, f"A unique key has more than {UNIQUE_KEY_BYTES_MAX} bytes.")
+        record = NewRecord(id, due_ms, delay_ms, unique, batch)
+        [stored_id] = await self.add_many(topic, partition, group, [record], findable=findable, ended=ended)
+        return stored_id
+
+    async def add_many(
+        self, topic: Topic, partition: int, group: str, records: Sequence[NewRecord], *, findable: bool, ended: str = ""
+    ) -> list[str]:
+        """Store records as calls of `add` in this order would, and return their results. One script stores them all."""
+        args: list[Argument] = [topic.hex, group, ended]
+        for id, due_ms, delay_ms, unique, batch in records:
+            if findable and not unique:
+                unique = make_lookup_key(id)
+            unique_key = unique.encode()
+            if len(unique_key) > UNIQUE_KEY_BYTES_MAX:
+                raise KafkaError(ErrorCode.INVALID_REQUEST, f"A unique key has more than {UNIQUE_KEY_BYTES_MAX} bytes.")
+            args += id, due_ms, delay_ms, unique_key, batch
         keys = self._partition_keys(topic, partition)
         share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, partition), group)
         check_writable(self._pressure, topic, keys)
-        if findable and not unique:
-            unique = make_lookup_key(id)
         script_keys = keys.state, keys.shares, share_keys.held, keys.delayed, keys.delayed_batches, keys.unique
-        args = topic.hex, group, id, due_ms, delay_ms, unique, ended, batch
-        stored_id: bytes = await self._write(topic, "delay", script_keys, args)
-        return stored_id.decode()
+        stored_ids: list[bytes] = await self._write(topic, "delay", script_keys, args)
+        return [stored_id.decode() for stored_id in stored_ids]
 
     async def cancel(
         self, topic: Topic, partition: int, group: str, unique: str, *, id: str, only: str = ""

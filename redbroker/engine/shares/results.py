@@ -65,6 +65,8 @@ LOCK_UNCHANGED = -1
 """As `lock_ms` of change_job.lua: do not change whether the job counts as running."""
 LAST_CALL_S = 1.0
 """Time limit of a call that begins at the end of the wait."""
+Description = tuple[str, bytes, int]
+"""The arguments `job_id`, `sent` and `delay_ms` of `Results.register`."""
 GetResult = Callable[[], Awaitable[bytes | None]]
 """A function that returns the result of a job, or None if there is none."""
 
@@ -169,6 +171,44 @@ class Results:
         args = LOCK_UNCHANGED, delay_ms, UNFINISHED_MS, 0
         change = Change("change_job", args, topic, fields=("sent", sent), data_bytes=len(sent))
         await self._change(job_id, queue, NO_DELIVERY, change)
+
+    async def register_new(self, queue: str, descriptions: Sequence[Description], *, topic: str) -> list[Description]:
+        """Register many jobs, at a fraction of the cost of `register`. Return those that need `register` after all.
+
+        These are the jobs that have a description already, whose id belongs to another queue, or whose state too few
+        replicas have confirmed.
+        """
+        job_topic = self._find_topic(topic) if topic else None
+        calls = []
+        for job_id, sent, delay_ms in descriptions:
+            key = self._job_key(job_id)
+            args = queue, sent, delay_ms + UNFINISHED_MS, self._expiry.track_expiry(key, UNFINISHED_MS)
+            if topic:
+                slot = key_slot(key) if self._storage.cluster else 0
+                replicas = self._durability.required_copies(job_topic, slot) - 1
+                call = self._calls.run_acked(
+                    "register_job", (key,), args, replicas=replicas, timeout_ms=self._timeout_ms
+                )
+            else:
+                replicas = 0
+                call = self._calls.run("register_job", (key,), args)
+            calls.append((call, replicas))
+        others = []
+        try:
+            for description, (call, replicas) in zip(descriptions, calls, strict=True):
+                reply = await call
+                is_stored, acked = reply if topic else (reply, 0)
+                if not is_stored or acked < replicas:
+                    others.append(description)
+        finally:
+            for call, _ in calls:
+                call.cancel()  # after an error, the remaining ones are not awaited
+        return others
+
+    async def has_any_state(self, job_ids: Sequence[str]) -> bool:
+        """Return whether a state is stored under any of these ids."""
+        keys = [self._job_key(job_id) for job_id in job_ids]
+        return any(await asyncio.gather(*(self._storage.call(key, "EXISTS", key) for key in keys)))
 
     async def begin(
         self,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import time
 import zlib
 from collections.abc import Sequence
@@ -133,7 +132,7 @@ class RedisSender:
             location = RecordLocation(topic, sent.partition, job_id, sent.offset)
 
         if failed_result:  # set the stored result back to waiting, with the job's new location
-            origin = dataclasses.replace(Origin.from_state(failed_result).with_location(location), due_ms=0)
+            origin = Origin.from_state(failed_result).with_location(location)._replace(due_ms=0)
             reopen_result = partial(engine.results.reopen, job_id, failed_result, origin.pack(), topic=topic.name)
             await call_with_retries(reopen_result, DELIVERY_TIMEOUT_S)
         return ""

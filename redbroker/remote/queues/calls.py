@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 from pydantic_core import to_json
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.jobs.call_format import CALLS_MAX, CONSUMING_CALLS, get_call_format
+from redbroker.jobs.call_format import BATCH_CALLS, CALLS_MAX, CONSUMING_CALLS, get_call_format
 from redbroker.jobs.store import ResultDroppedError
 from redbroker.remote.brokers import is_lost, raise_if_error
 
@@ -52,6 +52,7 @@ class QueueCalls:
         self._worker: Address | None = None
         self._failed_worker: Address | None = None
         self._earlier_worker_until_s = -math.inf
+        self._no_batches_until_s = -math.inf
         self._queued_calls: dict[str, deque[QueuedCall]] = {}  # by connection, while a task sends on it
 
     async def send_request(self, api: str, **fields: Any) -> Any:
@@ -87,6 +88,8 @@ class QueueCalls:
 
         A worker that does not know `DISPENSABLE_ARGUMENTS` gets the call without them.
         """
+        if name in BATCH_CALLS:
+            return await self._send_batch(queue, name, arguments)
         now_s = asyncio.get_running_loop().time
         if now_s() >= self._earlier_worker_until_s:
             try:
@@ -98,6 +101,21 @@ class QueueCalls:
                 self._earlier_worker_until_s = now_s() + EARLIER_WORKER_S
         known_arguments = {key: value for key, value in arguments.items() if key not in DISPENSABLE_ARGUMENTS}
         return await self._send_call(queue, name, known_arguments)
+
+    async def _send_batch(self, queue: str, name: str, arguments: dict[str, Any]) -> Any:
+        """Send one of `BATCH_CALLS`, and return its result. Raises KafkaError.
+
+        Workers of 0.8.0 reject it with UNSUPPORTED_VERSION. For `EARLIER_WORKER_S`, so does this, without a request.
+        """
+        now_s = asyncio.get_running_loop().time
+        if now_s() < self._no_batches_until_s:
+            raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "A worker is older than the SDK.")
+        try:
+            return await self._send_call(queue, name, dict(arguments))
+        except KafkaError as error:
+            if error.code is ErrorCode.UNSUPPORTED_VERSION:
+                self._no_batches_until_s = now_s() + EARLIER_WORKER_S
+            raise
 
     async def _send_call(self, queue: str, name: str, arguments: dict[str, Any]) -> Any:
         """Send a call with the next request, and return its result. Raises KafkaError.

@@ -100,7 +100,9 @@ class RemoteStore:
 
     create = forward_to_worker(Calls.create)
     add = forward_to_worker(Calls.add)
+    add_many = forward_to_worker(Calls.add_many)
     register = forward_to_worker(Calls.register)
+    register_many = forward_to_worker(Calls.register_many)
     schedule = forward_to_worker(Calls.schedule)
     scheduled = forward_to_worker(Calls.scheduled)
     send_due = forward_to_worker(Calls.send_due)

@@ -21,11 +21,11 @@ from redbroker.jobs.removed import load_unfinished_ids
 from redbroker.jobs.store import Calls
 from redbroker.security.permissions import Permission
 from redbroker.wire.records import Record, build_batch
-from tests.support.queue_calls import ID, Call, Team
+from tests.support.queue_calls import ARGUMENTS, ID, Call, Team
 from tests.support.worker import DirectWorker, a_batch, only
 
 CALLS = [name for name in vars(Calls) if not name.startswith("_")]
-SENDING = {"add", "register"}
+SENDING = {"add", "add_many", "register", "register_many"}
 DENIED = (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED)
 
 
@@ -108,6 +108,8 @@ async def test_wrong_batches_are_not_stored(shop: Team) -> None:
         (a_batch(bytes(shop.topic.max_message_bytes)), ErrorCode.MESSAGE_TOO_LARGE),
     ):
         assert await shop.call("add", data=batch) is await shop.call("schedule", data=batch) is code
+        jobs = [["f" * 16, 0, 0, "", len(a_batch())], [ID, 0, 0, "", len(batch)]]
+        assert await shop.call("add_many", jobs=jobs, data=a_batch() + batch) is code
     assert not await shop.engine.delayed.count(shop.topic, 0)
     assert not await shop.engine.schedules.load_all(shop.topic)
 
@@ -120,6 +122,11 @@ async def test_wrong_arguments_are_rejected(shop: Team) -> None:
         ("add", {"due_ms": 10**15}),
         ("add", {"delay_ms": -1}),
         ("add", {"colour": 1}),
+        ("add_many", {"jobs": []}),
+        ("add_many", {"data": a_batch() + b"x"}),
+        ("add_many", {"jobs": [["short", 0, 0, "", len(a_batch())]]}),
+        ("add_many", {"jobs": ARGUMENTS["jobs"] * 101, "data": a_batch() * 101}),
+        ("register_many", {"states": ARGUMENTS["states"] * 101}),
         ("read", {"id": "f" * 64}),
         ("schedule", {"text": "UTC 1ms"}),
         ("schedule", {"text": "Moon 0 3 * * *"}),
@@ -386,6 +393,8 @@ async def test_values_are_counted_before_they_are_parsed(shop: Team) -> None:
         ("report", {"texts": {f"{at}{text}": b"oh" for at in range(1_000)}}),
         ("acknowledge", {"endings": [["accept", at, at, 0] for at in range(500)]}),
         ("register", {"unique": text}),
+        ("add_many", {"jobs": [[ID, 0, 0, text, len(a_batch())]] * 100, "data": a_batch() * 100}),
+        ("register_many", {"states": [[0, ID, -1, text, text, 60_000, 0, 0, ""]] * 100}),
     ):
         assert not isinstance(await shop.call(call, **largest), ErrorCode), call
     calls = [Call("", "read", arguments=orjson.dumps({text: [each] * 100})) for each in ([], "", 0)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import random
 import re
 import time
 from functools import partial
@@ -15,7 +16,7 @@ from redbroker.engine import Engine
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares import reader
-from redbroker.engine.shares.delayed import new_id
+from redbroker.engine.shares.delayed import NewRecord, new_id
 from redbroker.engine.shares.schedules import Schedule
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
@@ -354,3 +355,48 @@ async def test_records_of_earlier_appends_are_delivered_if_a_later_one_fails(
     first_values = await ann.read(1000)
     assert len(first_values) == 200
     assert sorted(first_values + await ann.next()) == [*range(250)]
+
+
+async def test_many_records_are_stored_as_one_after_another(engine: Engine, topic: Topic) -> None:
+    """Ids and unique keys repeat, within a call and between calls. All records have the same time."""
+    draw = random.Random(1)
+    records = [
+        NewRecord(new_id(), 1, 0, draw.choice(["", f"u{draw.randrange(20)}"]), a_record(number)) for number in range(60)
+    ]
+    id_by_key: dict[str, str] = {}
+    stored_numbers = []
+    for _ in range(8):
+        numbers = draw.choices(range(60), k=draw.randint(1, 25))
+        batch = [records[number] for number in numbers]
+        expected_ids = []
+        for number, record in zip(numbers, batch, strict=True):
+            expected_ids.append(id_by_key.setdefault(record.unique or record.id, record.id))
+            if expected_ids[-1] == record.id and number not in stored_numbers:
+                stored_numbers.append(number)
+        assert await engine.delayed.add_many(topic, 0, GROUP, batch, findable=False) == expected_ids
+    delivered = await collect([Member(engine, topic)], len(stored_numbers))
+    assert [value for value, _ in delivered] == stored_numbers
+
+
+async def test_a_duplicate_does_not_let_new_records_into_a_full_redis(valkey: Server) -> None:
+    async with Engine.open(Settings(storage_url=valkey.url, storage_retry_ms=0, **SETTINGS)) as engine:
+        topic = await engine.topics.create("jobs", 1)
+        assert await add(engine, topic, 0, 60_000, unique="taken")
+        records = [NewRecord(new_id(), 0, 60_000, unique, a_record(1)) for unique in ("taken", "new")]
+        valkey.command("CONFIG", "SET", "maxmemory", "1")
+        try:
+            with pytest.raises(KafkaError):
+                await engine.delayed.add_many(topic, 0, GROUP, records, findable=False)
+        finally:
+            valkey.command("CONFIG", "SET", "maxmemory", "0")
+        assert await engine.delayed.count(topic, 0) == 1
+
+
+async def test_batches_delete_the_unique_keys_of_finished_records(engine: Engine, topic: Topic) -> None:
+    ann = Member(engine, topic)
+    for first in range(0, 500, 50):
+        records = [NewRecord(new_id(), 1, 0, f"u{number}", a_record(number)) for number in range(first, first + 50)]
+        await engine.delayed.add_many(topic, 0, GROUP, records, findable=False)
+        await collect([ann], 50)
+    key = PartitionKeys(engine.settings.key_prefix, TopicPartition("jobs", 0)).unique
+    assert await engine.storage.call(key, "HLEN", key) < 150

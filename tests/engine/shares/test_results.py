@@ -45,6 +45,9 @@ async def test_what_a_failover_must_not_undo_waits_for_the_copies_of_its_queue()
                 lambda: results.cancel("j1", b"!", topic="safe"),
             ):
                 assert await error_of(write()) is ErrorCode.REQUEST_TIMED_OUT
+            unconfirmed = [("j5", b"{}", 0), ("j6", b"{}", 0)]
+            assert await results.register_new("safe", unconfirmed, topic="safe") == unconfirmed
+            assert await results.register_new("safe", [("j7", b"{}", 0), ("j8", b"{}", 0)], topic="") == []
             await results.store("j3", b"=1", topic="quick")
             await results.register("j4", "safe", b"{}", 0, topic="")
             before = master.info("master_repl_offset")

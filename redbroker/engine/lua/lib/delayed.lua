@@ -47,12 +47,9 @@ end
 
 -- Returns a batch with a number in the place of its leader epoch.
 local function with_number(batch, number)
-  local bytes = {}
-  for i = 4, 1, -1 do
-    bytes[i] = string.char(number % 256)
-    number = math.floor(number / 256)
-  end
-  return string.sub(batch, 1, NUMBER_AT - 1) .. table.concat(bytes) .. string.sub(batch, NUMBER_AT + 4)
+  local high, low = math.floor(number / 65536), number % 65536
+  local bytes = string.char(math.floor(high / 256), high % 256, math.floor(low / 256), low % 256)
+  return string.sub(batch, 1, NUMBER_AT - 1) .. bytes .. string.sub(batch, NUMBER_AT + 4)
 end
 
 -- Returns whether a due record belongs before another one in the log.
