@@ -79,14 +79,21 @@ class Deliveries:
         position = (location.topic.name, location.partition, offset)
         return position == (delivery.topic, delivery.partition, delivery.offset)
 
-    async def has_lock(self, delivery: JobDelivery, queue: str) -> bool:
-        """Return whether the member can still acknowledge the record. It can until the record is locked again."""
+    async def has_lock(self, delivery: JobDelivery, queue: str, *, or_later_lock: bool = False) -> bool:
+        """Return whether the member still has the lock of this delivery. It has until the record is locked again.
+
+        With `or_later_lock`, a later lock of the same member counts, too. A member that locks a job again while it runs
+        lets it continue, and acknowledges it with the new lock.
+        """
         topic = await self._find_topic(delivery.topic)
         if topic is None or not 0 <= delivery.partition < topic.partitions:
             return False
         share = self._shares.of(topic, delivery.partition, queue)
         held_ranges = await share.load_held_ranges(delivery.offset, count=0)
-        return any(held.member == delivery.member and held.attempts == delivery.attempt for held in held_ranges)
+        own_attempts = [held.attempts for held in held_ranges if held.member == delivery.member]
+        if or_later_lock:
+            return any(attempt >= delivery.attempt for attempt in own_attempts)
+        return delivery.attempt in own_attempts
 
     async def _locate(self, job_id: str, record: bytes, sent: bytes) -> RecordLocation | None:
         """Return the location of the job's record, or None if its state names none that exists."""

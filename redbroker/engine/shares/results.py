@@ -419,13 +419,13 @@ class Results:
             return int(await self._change(job_id, queue, NO_DELIVERY, change))
         record_name = delivery.record_name
         holder = f"{delivery.attempt} {delivery.member}"
-        if delivery.is_overdue and not await self._has_lock(delivery, queue, is_required=requires_lock):
+        if delivery.is_overdue and not await self._has_lock(delivery, queue, change, is_required=requires_lock):
             job = await self.read(job_id, brief=True, queue=queue)
             return int(job is not None and job.cancel)
         reply = await self._change(job_id, queue, (record_name, delivery.digest, holder, UNVERIFIED), change)
         if isinstance(reply, list):  # the state alone does not decide
             record, sent, is_cancelled = reply
-            if not await self._has_lock(delivery, queue, is_required=requires_lock):
+            if not await self._has_lock(delivery, queue, change, is_required=requires_lock):
                 return int(is_cancelled)
             if not await self._deliveries.is_of_job(delivery, job_id, queue, record=record, sent=sent):
                 self._warn_of_copy(delivery, job_id)
@@ -435,9 +435,10 @@ class Results:
             self._warn_of_copy(delivery, job_id)
         return int(reply)
 
-    async def _has_lock(self, delivery: JobDelivery, queue: str, *, is_required: bool) -> bool:
+    async def _has_lock(self, delivery: JobDelivery, queue: str, change: Change, *, is_required: bool) -> bool:
         """Return whether a delivery still has its lock. With `is_required`, raise INVALID_RECORD_STATE if not."""
-        has_lock = await self._deliveries.has_lock(delivery, queue)
+        is_result = change.operation == "store_result"  # the acknowledgement follows, so no other attempt stores one
+        has_lock = await self._deliveries.has_lock(delivery, queue, or_later_lock=is_result)
         if is_required and not has_lock:
             raise KafkaError(ErrorCode.INVALID_RECORD_STATE, "The lock of the job has ended.")
         return has_lock

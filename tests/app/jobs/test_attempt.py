@@ -290,6 +290,25 @@ async def test_a_success_is_stored_again_if_a_failover_has_lost_its_attempt() ->
         assert await job.result() == 2
 
 
+async def test_a_result_is_stored_if_its_process_has_locked_the_running_job_again() -> None:
+    """The process does not start the job twice, and acknowledges it with the new lock."""
+    app = RedBroker()
+    numbers = app.queue("numbers", value=int)
+    async with app.test(queues=[]) as test:
+        job = await numbers.send(VALUE, result=True)
+        [record] = await test.records("numbers")
+        share = test.engine.shares.of(test.engine.topics.get("numbers"), 0, "numbers")
+        store = RedisStore(test.engine, numbers.name)
+        await share.acquire("ann", LIMITS, end=1, max_records=1, begin=0)
+        attempt = Attempt(store, numbers.options, record._replace(value=b"1"), "ann", 1, is_overdue=lambda: True)
+        assert await attempt.begin(1)
+        await test.advance(LOCK_S + 1)
+        acquired = await share.acquire("ann", LIMITS, end=1, max_records=1, begin=0)
+        assert [locked.attempts for locked in acquired.ranges] == [2]
+        await attempt.store_result(b"=2")
+        assert (await job.status()).state == "succeeded"
+
+
 async def test_a_cancelled_job_does_not_run_after_a_long_wait_and_another_one_warns(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
