@@ -36,6 +36,22 @@ class Celery(Worker):
     packages = ("celery[redis]==5.7.0", "confluent-kafka>=2.10")
 
 
+class QueueLibrary(Worker):
+    """Another job queue on Redis. `bench.clients.queues` has a module for it. Each gets hiredis and uvloop."""
+
+    def __init__(self, title: str, *packages: str) -> None:
+        self.name = title.lower()
+        self.title = title
+        self.packages = (*packages, "redis==8.2.1", "hiredis==3.5.0", "uvloop==0.24.0", "confluent-kafka>=2.10")
+
+
+QUEUES = (
+    QueueLibrary("Dramatiq", "dramatiq[redis]==2.2.1"),
+    QueueLibrary("Taskiq", "taskiq==0.13.0", "taskiq-redis==1.2.4"),
+    QueueLibrary("SAQ", "saq==0.26.4", "typing-extensions==4.16.0"),
+)
+
+
 def application_of(contender: Contender, own: str) -> list[str]:
     """The command that runs the application. A contender that is no library runs RedBroker's `own`."""
     if isinstance(contender, Quix | Celery):

@@ -79,6 +79,15 @@ DISTANCE = (
     Measure("distance_jobs_p50", "from send to start, p50", "ms", 1, baseline=FAR_CELERY),
     Measure("distance_result_p50", "from send to result, p50", "ms", 1, baseline=FAR_CELERY),
 )
+QUEUE_RATES = (
+    Measure("queues_send_serial", "send jobs, one after another", "jobs/s", baseline="valkey"),
+    Measure("queues_send", "send jobs, 32 at once", "jobs/s", baseline="valkey"),
+    Measure("queues_run", "run jobs, 32 at once", "jobs/s", baseline="valkey"),
+    Measure("queues_send_serial_result", "send jobs with a result, one after another", "jobs/s", baseline="valkey"),
+    Measure("queues_send_result", "send jobs with a result, 32 at once", "jobs/s", baseline="valkey"),
+    Measure("queues_run_result", "run jobs with a result, 32 at once", "jobs/s", baseline="valkey"),
+)
+"""RedBroker is the baseline here, so that each of the other queues has a ratio."""
 ALL = (
     Measure("distance_round_trip", "round trip between the processes", "ms", 2),
     *DISTANCE,
@@ -114,6 +123,7 @@ ALL = (
     Measure("handler_single", "handler of single records: orders as dataclasses, one process", RATE),
     Measure("handler_batch", "the same work with batch=500", RATE),
     Measure("handler_batch_gain", "records/s of the batch handler / of the single one", "×", 1, at_least=3),
+    Measure("handler_after_kill", "exactly_once and dlq: records/s after a kill / usual", "×", 2, at_least=0.33),
     Measure("avro_to_json", "app: records/s with Avro / with JSON, the lower of both ways", "×", 2, at_least=0.5),
     Measure("jobs", "job queue: 32 at once", "jobs/s", ratio_at_least=5.0, at_least=20_000, baseline="celery"),
     Measure("jobs_p50", "job queue: from send to start, 200 jobs/s, p50", "ms", 2, baseline="celery"),
@@ -123,6 +133,7 @@ ALL = (
     Measure("job_running_unique", "job queue: running jobs with unique= / plain jobs", "×", 2, at_least=0.4),
     Measure("job_running_delayed", "job queue: running delayed jobs / plain jobs", "×", 2, at_least=0.4),
     Measure("jobs_own_process", "job queue: own_process=True, two children", "jobs/s"),
+    *QUEUE_RATES,
     Measure("outbox_events", "outbox on PostgreSQL: a backlog to its handler, 1,000 keys", "events/s", at_least=5_000),
     Measure("outbox_p99", "outbox on PostgreSQL: from commit to handler, p99", "ms", 1, at_most=50),
     Measure("remote_produce_100", "SDK through a worker: produce, 100 B", RATE),

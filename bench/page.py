@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 from bench.contenders import BASELINE
 from bench.growth.rows import ROWS
 from bench.kafka import KAFKA
-from bench.measures import DISTANCE, FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKER, MEASURES, Measure
+from bench.libraries import QUEUES
+from bench.measures import DISTANCE, FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKER, MEASURES, QUEUE_RATES, Measure
 from bench.report import RESULTS, growth_rows, growth_table, number
 
 DOCS = Path(__file__).parent.parent / "docs" / "internals" / "benchmarks.md"
@@ -58,6 +59,7 @@ OTHERS = {
     "job_running_delayed": "app: running delayed jobs that are due, compared with plain jobs",
     "jobs_own_process": "app: jobs in two child processes",
     "handler_batch_gain": "app: a batch handler, compared with a single one",
+    "handler_after_kill": "app: `exactly_once` and `dlq` after a kill, compared with the usual rate",
     "avro_to_json": "app: Avro, compared with JSON",
     "remote_produce_100_ratio": "through a worker: produce, 100 B, compared with aiokafka",
     "remote_produce_1k_ratio": "through a worker: produce, 1 KiB, compared with aiokafka",
@@ -88,6 +90,10 @@ APART = """\
 A proxy delays each connection; the measured round trip is {}. *Through a worker*, there are two: from the client to
 the worker, and from there to Redis. Kafka runs the same handlers with `kafka://`, and the stream with Quix Streams.
 Transactions use librdkafka. Rates are those of a backlog; latencies are those of a light load."""
+BESIDE_QUEUES = """\
+One process sends a backlog of jobs that do nothing, and then runs it. Valkey keeps them in memory, and is reached over
+TCP. All queues acknowledge a job after it has run; the others have hiredis and uvloop. Dramatiq runs jobs in threads,
+and always sends one after another. In brackets is how many times faster RedBroker is."""
 FAR_OTHERS = {FAR_KAFKA: "Kafka", FAR_CELERY: "Celery"}
 
 Run = dict[str, Any]
@@ -113,7 +119,8 @@ def markdown() -> str:
     others = {name: newest(runs, name, "valkey") for name in OTHERS if any(name in run["measures"] for run in runs)}
     growth = {name: Newest(run, found) for run in runs for name, found in growth_rows(run["measures"]).items()}
     far = newest_distance(runs)
-    rows = [*kafka.items(), *far.items(), *others.items(), *growth.items()]
+    queues = newest_queues(runs)
+    rows = [*queues.items(), *kafka.items(), *far.items(), *others.items(), *growth.items()]
     return "\n".join(
         [
             "| measure | Apache Kafka | RedBroker | better by | Kafka's CPU time ÷ RedBroker's |",
@@ -127,6 +134,7 @@ def markdown() -> str:
             "|---|--:|--:|--:|",
             *(beside_others(name, found) for name, found in others.items()),
             "",
+            *queues_section(queues),
             *growth_section({name: growth[name].contenders for name in ROWS if name in growth}),
             "## Machines",
             "",
@@ -161,6 +169,31 @@ def distance_section(results: dict[str, Newest]) -> list[str]:
             cells += value(what, own) if own else "", times(better(what, own["ratio"])) if own and own["ratio"] else ""
         lines.append(f"| {' | '.join(cells)} |")
     return ["## With 1 ms between the processes", "", APART.format(round_trip), "", *lines, ""]
+
+
+def newest_queues(runs: list[Run]) -> dict[str, Newest]:
+    """The newest rows that have RedBroker and all other queues."""
+    names = ["valkey", *(library.name for library in QUEUES)]
+    try:
+        return {what.name: newest(runs, what.name, *names) for what in QUEUE_RATES}
+    except LookupError:
+        return {}
+
+
+def queues_section(results: dict[str, Newest]) -> list[str]:
+    """The lines about other job queues; none without results."""
+    if not results:
+        return []
+    titles = " | ".join(library.title for library in QUEUES)
+    lines = [f"| measure | RedBroker | {titles} |", "|---|--:|" + "--:|" * len(QUEUES)]
+    for what in QUEUE_RATES:
+        found = results[what.name].contenders
+        cells = [what.title, value(what, found["valkey"])]
+        for library in QUEUES:
+            other = found[library.name]
+            cells.append(f"{value(what, other)} ({times(1 / other['ratio'])})")
+        lines.append(f"| {' | '.join(cells)} |")
+    return ["## Beside other job queues", "", BESIDE_QUEUES, "", *lines, ""]
 
 
 def growth_section(results: dict[str, Any]) -> list[str]:
@@ -218,6 +251,7 @@ def times(ratio: float) -> str:
 def machines(rows: list[tuple[str, Newest]]) -> list[str]:
     """A row for each day and machine, with the measures and the versions."""
     titles = dict.fromkeys(BESIDE_KAFKA, "beside Kafka") | OTHERS | dict.fromkeys(ROWS, "growth")
+    titles |= {what.name: "other job queues" for what in QUEUE_RATES}
     found = dict[tuple[str, str], set[str]]()
     for name, (run, _) in rows:
         about = run["machine"]

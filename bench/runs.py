@@ -45,10 +45,12 @@ QUICK = Sizes(150_000, 500_000, 1_000, 200, 1.0, 100_000, 5.0)
 Samples = dict[str, Sample]
 
 
-def run_client(name: str, running: Running, **arguments: Any) -> tuple[dict[str, Any], dict[str, float]]:
+def run_client(
+    name: str, running: Running, *, interpreter: str = sys.executable, **arguments: Any
+) -> tuple[dict[str, Any], dict[str, float]]:
     """Run a load generator in its own process. Returns its output, and the CPU time per record by role."""
     before = running.cpu()
-    command = [sys.executable, "-m", f"bench.clients.{name}", json.dumps(arguments)]
+    command = [interpreter, "-m", f"bench.clients.{name}", json.dumps(arguments)]
     try:
         done = subprocess.run(command, capture_output=True, text=True, timeout=CLIENT_SECONDS_MAX, check=False)
     except subprocess.TimeoutExpired:

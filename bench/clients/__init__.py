@@ -26,7 +26,7 @@ def run(client: Callable[..., Any]) -> None:
     """Call `client`, which may be async, with the arguments of the command line. Print its result."""
     found = client(**json.loads(sys.argv[1]))
     if inspect.iscoroutine(found):
-        import uvloop  # the environments of other libraries do not have it
+        import uvloop  # the environments of some other libraries do not have it
 
         found = uvloop.run(found)
     print(json.dumps(found))

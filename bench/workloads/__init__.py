@@ -1,7 +1,17 @@
 """The workloads. Each starts a contender without data, runs clients, and returns one `Sample` per measure."""
 
 from bench.growth.running import GROWTH
-from bench.workloads import beside_kafka, distance, remote, sdk, secure, tiering, voters
+from bench.workloads import beside_kafka, distance, queues, remote, sdk, secure, tiering, voters
 
-WORKLOADS = (*beside_kafka.ALL, *distance.ALL, *sdk.ALL, *remote.ALL, *secure.ALL, *tiering.ALL, *voters.ALL, *GROWTH)
+WORKLOADS = (
+    *beside_kafka.ALL,
+    *distance.ALL,
+    *sdk.ALL,
+    *queues.ALL,
+    *remote.ALL,
+    *secure.ALL,
+    *tiering.ALL,
+    *voters.ALL,
+    *GROWTH,
+)
 """The most important come first, in case a run is stopped."""

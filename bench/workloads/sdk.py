@@ -62,6 +62,12 @@ def batch_handler(contender: Contender, sizes: Sizes) -> Samples:
     return {**samples, "handler_batch_gain": Sample(samples["handler_batch"].value / samples["handler_single"].value)}
 
 
+def after_kill(contender: Contender, sizes: Sizes) -> Samples:
+    """The first records of a handler with `exactly_once` and `dlq`, after a kill and after a regular stop."""
+    found, _ = direct("after_kill", contender)
+    return {"handler_after_kill": Sample(found["ratio"])}
+
+
 def avro(contender: Contender, sizes: Sizes) -> Samples:
     """The same orders as JSON and as Avro. The ratio is the lower one of sending and handling."""
     json, avro = (direct("schemas", contender, topic=each, count=sizes.orders // 2)[0] for each in ("json", "avro"))
@@ -143,6 +149,7 @@ ALL = (
     Workload(sdk_produce, ("sdk_produce_100", "sdk_produce_1k"), BOTH),
     Workload(sdk_consume, ("sdk_getmany_100", "sdk_async_for_100", "sdk_getmany_1k", "sdk_async_for_1k"), BOTH),
     Workload(batch_handler, ("handler_single", "handler_batch", "handler_batch_gain")),
+    Workload(after_kill, ("handler_after_kill",)),
     Workload(avro, ("avro_to_json",)),
     Workload(job_queue, ("jobs", "jobs_p50", "jobs_p99"), ("valkey", "celery")),
     Workload(job_functions, ("job_functions", "job_functions_send")),

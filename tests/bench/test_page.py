@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from bench.harness import Results, add_round, as_json
 from bench.measures import FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKER
-from bench.page import BEGIN, DOCS, END, distance_section, markdown, newest_distance
+from bench.page import BEGIN, DOCS, END, distance_section, markdown, newest_distance, newest_queues, queues_section
 from bench.runs import Sample
-from bench.workloads import distance
+from bench.workloads import distance, queues
 
 
 def test_the_page_has_the_newest_results() -> None:
@@ -26,3 +26,14 @@ def test_the_table_with_a_distance_names_it_and_compares_each_row_with_its_own_b
     assert "| a handler with `to=` | Kafka: 4/s | 2/s | 0.50 | 8/s | **2.00** |" in text
     assert "| from send to start, p50 | Celery: 6.0 ms | 2.0 ms | **3.00** | 8.0 ms | 0.75 |" in text
     assert "| from send to its result, p50 |  | 2.0 ms |  |  |  |" in text
+
+
+def test_the_table_of_queues_says_how_many_times_faster_redbroker_is() -> None:
+    results: Results = {}
+    [workload] = queues.ALL
+    rates = {"valkey": 8.0, "dramatiq": 2.0, "taskiq": 4.0, "saq": 16.0}
+    found = {name: dict.fromkeys(workload.measures, Sample(rate)) for name, rate in rates.items()}
+    add_round(results, workload, found)
+    lines = queues_section(newest_queues([{"measures": as_json(results)}]))
+    assert "| measure | RedBroker | Dramatiq | Taskiq | SAQ |" in lines
+    assert "| run jobs, 32 at once | 8/s | 2/s (**4.00**) | 4/s (**2.00**) | 16/s (0.50) |" in lines
