@@ -131,6 +131,8 @@ ALL = (
     Measure("job_functions", "job queue: jobs/s of a function / of a worker", "×", 2, at_least=1.0),
     Measure("job_functions_send", "the same, to send them", "×", 2),
     Measure("job_running_unique", "job queue: running jobs with unique= / plain jobs", "×", 2, at_least=0.4),
+    Measure("job_running_result", "job queue: running jobs with result= / plain jobs", "×", 2, at_least=0.4),
+    Measure("job_running_result_unique", "the same, also with unique=", "×", 2, at_least=0.25),
     Measure("job_running_delayed", "job queue: running delayed jobs / plain jobs", "×", 2, at_least=0.4),
     Measure("jobs_own_process", "job queue: own_process=True, two children", "jobs/s"),
     *QUEUE_RATES,

@@ -56,6 +56,8 @@ OTHERS = {
     "job_functions": "app: jobs of a function, compared with `@queue.worker`",
     "job_functions_send": "app: sending them, compared with a dataclass",
     "job_running_unique": "app: running jobs with `unique=`, compared with plain jobs",
+    "job_running_result": "app: running jobs with `result=`, compared with plain jobs",
+    "job_running_result_unique": "app: running jobs with both, compared with plain jobs",
     "job_running_delayed": "app: running delayed jobs that are due, compared with plain jobs",
     "jobs_own_process": "app: jobs in two child processes",
     "handler_batch_gain": "app: a batch handler, compared with a single one",

@@ -16,7 +16,7 @@ from bench.clients import run
 from redbroker import RedBroker
 
 TURNS = 3
-JOBS = 8_000
+JOBS = 4_000
 AT_ONCE = 500
 
 Options = Callable[[int], dict[str, Any]]
@@ -24,6 +24,8 @@ Options = Callable[[int], dict[str, Any]]
 OPTIONS: dict[str, Options] = {
     "unique": lambda number: {"unique": f"job-{number}"},
     "delayed": lambda number: {"delay": "1ms"},
+    "result": lambda number: {"result": True},
+    "result_unique": lambda number: {"result": True, "unique": f"job-{number}"},
 }
 
 
@@ -34,11 +36,12 @@ async def time_backlog(storage: str, queue_name: str, options: Options) -> float
     handled_count = 0
 
     @app.queue(queue_name, concurrency=32).function()
-    async def work(number: int) -> None:
+    async def work(number: int) -> int:
         nonlocal handled_count
         handled_count += 1
         if handled_count == JOBS:
             all_handled.set()
+        return number
 
     async with app.sending():
         for first in range(0, JOBS, AT_ONCE):

@@ -153,7 +153,9 @@ ALL = (
     Workload(avro, ("avro_to_json",)),
     Workload(job_queue, ("jobs", "jobs_p50", "jobs_p99"), ("valkey", "celery")),
     Workload(job_functions, ("job_functions", "job_functions_send")),
-    Workload(job_running, ("job_running_unique", "job_running_delayed")),
+    Workload(
+        job_running, ("job_running_unique", "job_running_result", "job_running_result_unique", "job_running_delayed")
+    ),
     Workload(own_process, ("jobs_own_process",)),
     Workload(outbox, ("outbox_events", "outbox_p99")),
     Workload(trace, ("trace", "trace_single_found", "trace_single")),
