@@ -13,7 +13,7 @@ last read, in the same topic and leader epoch. In all other cases, Redis is aske
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.engine.log.partitions import StoredBatch
 from redbroker.engine.log.reading import Read, ReadResult
@@ -21,13 +21,24 @@ from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:
     from redbroker.base.errors import KafkaError
-    from redbroker.engine.log.log import Log
+
+
+class FollowedLog(Protocol):
+    """The methods of `Log` that a consumer needs."""
+
+    async def read(
+        self, reads: Sequence[Read], *, max_bytes: int, allow_cached: bool, allow_arriving: bool
+    ) -> list[ReadResult | KafkaError]: ...
+    async def wait(
+        self, reads: Sequence[tuple[Read, ReadResult]], missing_bytes: int, timeout_s: float
+    ) -> Sequence[int]: ...
+    def read_published(self, read: Read, last_result: ReadResult) -> ReadResult | None: ...
 
 
 class LogFetches:
     """Implements `Fetches` of `engine/interface.py`."""
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: FollowedLog) -> None:
         self._log = log
         self._published: dict[tuple[bytes, int, int], ReadResult] = {}
         """The results that the last wait has received, by topic id, partition and offset. The next read takes them."""

@@ -6,15 +6,16 @@ import random
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.engine.log.log import Log, Read
+from redbroker.engine.log.log import Appended, Log, Read
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.storage import RedisStorage
-from tests.engine.log.logs import a_batch, a_topic, calls, log_at, log_on, put
+from tests.engine.log.logs import a_batch, calls, log_at, log_on, put
 from tests.support.log_transactions import LogWriter
 from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
@@ -109,15 +110,21 @@ async def test_no_batch_is_skipped_if_several_arrive(log: Log, topic: Topic, rea
     assert (await reader.fetch_after_wait()).batches[0].base_offset == 0
 
 
-async def test_a_batch_of_a_new_topic_with_the_same_name_is_not_used(log: Log, topic: Topic, reader: Reader) -> None:
+async def test_a_batch_of_a_new_topic_with_the_same_name_is_not_used(
+    valkey: Server, log: Log, topic: Topic, reader: Reader
+) -> None:
     await log.drop_partitions(topic)
-    await put(log, a_topic(topic.name), a_batch())
+    new_topic = Topic(topic.name, uuid4(), 1, {}, topic.created_ms + 1)
+    await log.open_partitions(new_topic)
+    state = log.partitions.get(new_topic, 0).keys.state
+    valkey.command("HSET", state.decode(), "epoch", str(reader.last_result.leader_epoch))
+    assert isinstance(await put(log, new_topic, a_batch()), Appended)
     assert (await reader.fetch_after_wait()).code is ErrorCode.UNKNOWN_TOPIC_ID
 
 
 async def test_a_batch_of_another_database_is_not_used(valkey: Server, topic: Topic, reader: Reader) -> None:
     async with log_at(SimpleNamespace(url=f"{valkey.url}/1")) as other_log:
-        await put(other_log, topic, a_batch())
+        assert isinstance(await put(other_log, topic, a_batch()), Appended)
     assert not (await reader.fetch_after_wait()).batches
     assert reader.log._notifications.get_batch(reader.channel) is None
 
