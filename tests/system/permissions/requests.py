@@ -133,7 +133,7 @@ def list_requests() -> list[Action]:
         *(make_call(call, QUEUE) for call in CALLS),
         *(make_foreign_call(call) for call in CALLS),
         send_request("LockJobs", QUEUE, WORK, lock_jobs),
-        send_request("WaitForResult", QUEUE, to_read(QUEUE), wait_for_result),
+        send_request("WaitForResult", QUEUE, to_read(QUEUE), wait_for_result)._replace(changes=False),
         set_keep(incremental_alter_configs.API, QUEUE),
         set_keep(alter_configs.API, QUEUE),
     ]
