@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any
@@ -18,7 +19,7 @@ from redbroker.broker.requests.queue_permissions import (
 )
 from redbroker.engine.keys import ResultKeys
 from redbroker.engine.loads import count_load
-from redbroker.engine.shares.results import digest, second_id
+from redbroker.engine.shares.results import NotOpenError, digest, second_id
 from redbroker.jobs.changes import QueueChanges
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import list_priority_topics
@@ -121,6 +122,9 @@ class QueueResults:
         ctx = self._ctx
         if fields.get("delivery") is not None:
             check_delivery(fields["delivery"], self._queue)
+        if await self._may_skip_lookup(method_name, job_id, fields.get("delivery")):
+            with contextlib.suppress(NotOpenError):
+                return await getattr(self._results, method_name)(job_id, *args, **fields, only_if_open=True)
         stored_id, job = await self._find_job(job_id)
         redis_key = ResultKeys(ctx.settings.key_prefix, stored_id).result
         rejection = ctx.engine.pressure.get_rejection(redis_key)  # an error if Redis is full, otherwise None
@@ -161,6 +165,17 @@ class QueueResults:
         except KafkaError as error:
             # The client only knows the job by `job_id`.
             raise KafkaError(error.code, error.message.replace(stored_id, job_id)) from None
+
+    async def _may_skip_lookup(self, method_name: str, job_id: str, delivery: JobDelivery | None) -> bool:
+        """Return whether a change can first be tried without `_find_job`, which takes a round trip.
+
+        No rule of `_change_job` applies if Redis has room, the queue has a topic, and it has a state without a result
+        under `job_id`. The scripts of `begin` and `store` can check the last condition themselves.
+        """
+        if method_name not in ("begin", "store") or delivery is None or delivery.is_overdue:
+            return False
+        redis_key = ResultKeys(self._ctx.settings.key_prefix, job_id).result
+        return self._ctx.engine.pressure.get_rejection(redis_key) is None and await self._has_topic()
 
     async def _find_job(self, job_id: str) -> tuple[str, StoredJob | None]:
         """Return the id under which this queue stores a job, and its state without the value (None if it is new).

@@ -14,10 +14,11 @@
 -- USES     clock share_ranges allow_when_full expire job_delivery
 
 local job = load_job(result)
+if verified == ONLY_IF_OPEN and (job.queue ~= queue or job.value) then return NOT_OPEN end
 if queue ~= '' and (job.queue or queue) ~= queue then return -1 end -- of another queue
 if is_other_job(job, digest) then return OTHER_JOB end
 local value = job.value
-if record ~= '' and verified == 0 then
+if record ~= '' and verified ~= 1 then
   local is_next_attempt = tonumber(attempt) > job.attempt
   local is_expected = is_next_attempt and not value and is_own_record(job, record)
   if not is_expected then return ask_partition(job) end

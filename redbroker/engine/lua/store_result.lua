@@ -25,6 +25,7 @@
 local SMALL_BYTES = 4096
 
 local job = load_job(result)
+if verified == ONLY_IF_OPEN and (job.queue ~= queue or job.value) then return NOT_OPEN end
 if queue ~= '' and (job.queue or queue) ~= queue then return -1 end -- of another queue
 if is_other_job(job, digest) then return OTHER_JOB end
 if record ~= '' then

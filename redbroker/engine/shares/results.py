@@ -59,6 +59,9 @@ MayRun = bool | Literal["copy"]
 UNVERIFIED = 0
 VERIFIED = 1
 """As `verified` of lib/job_delivery.lua: whether the caller has checked a delivery in its partition."""
+ONLY_IF_OPEN = -1
+"""As `UNVERIFIED`, and the script replies `NOT_OPEN` unless its queue has a state without a result under this id."""
+NOT_OPEN = -3
 NO_DELIVERY = ("", "", "", UNVERIFIED)
 """The arguments of lib/job_delivery.lua with which it checks nothing."""
 LOCK_UNCHANGED = -1
@@ -90,6 +93,10 @@ def parse_notified_result(message: bytes) -> bytes | None:
 
 async def no_substitute() -> None:
     """Return None, which means for `Results.wait` that a result can still come."""
+
+
+class NotOpenError(Exception):
+    """A call with `only_if_open` has changed nothing: its queue has no state without a result under the job's id."""
 
 
 class StoredJob(NamedTuple):
@@ -136,6 +143,7 @@ class Change:
     fields: Sequence[Argument] = ()
     keep_ms: int = UNFINISHED_MS
     data_bytes: int = 0
+    only_if_open: bool = False
 
 
 class Results:
@@ -220,14 +228,15 @@ class Results:
         keep_ms: int,
         if_cancelled: bytes,
         delivery: JobDelivery | None = None,
+        only_if_open: bool = False,
     ) -> MayRun:
         """Record that an attempt of a job begins, and counts as running for `lock_ms`.
 
         Return False if the job was cancelled. Then `if_cancelled` is stored as its result, for `keep_ms`. Only a call
-        with a `delivery` can return "copy".
+        with a `delivery` can return "copy", or use `only_if_open`, which can raise NotOpenError.
         """
         args = attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled
-        reply = await self._change_for(delivery, job_id, queue, Change("begin_job", args))
+        reply = await self._change_for(delivery, job_id, queue, Change("begin_job", args, only_if_open=only_if_open))
         if reply == OTHER_JOB:
             return "copy"
         return not reply
@@ -268,6 +277,7 @@ class Results:
         queue: str = "",
         delivery: JobDelivery | None = None,
         if_cancelled: bytes = b"",
+        only_if_open: bool = False,
     ) -> None:
         """Store `value` as the result of a job, for `keep_ms`.
 
@@ -275,9 +285,10 @@ class Results:
         never replaces anything. With a `topic`, wait for as many copies as acks=all does there.
 
         A `delivery` replaces no result. If the job has ended as cancelled, it stores `if_cancelled` instead of `value`.
+        Only a call with a `delivery` can use `only_if_open`, which can raise NotOpenError.
         """
         args = value, keep_ms, int(cancelled), if_cancelled
-        change = Change("store_result", args, topic, keep_ms=keep_ms, data_bytes=len(value))
+        change = Change("store_result", args, topic, keep_ms=keep_ms, data_bytes=len(value), only_if_open=only_if_open)
         await self._change_for(delivery, job_id, queue, change)
 
     async def cancel(self, job_id: str, if_cancelled: bytes, *, topic: str = "", queue: str = "") -> bool:
@@ -422,7 +433,10 @@ class Results:
         if delivery.is_overdue and not await self._has_lock(delivery, queue, change, is_required=requires_lock):
             job = await self.read(job_id, brief=True, queue=queue)
             return int(job is not None and job.cancel)
-        reply = await self._change(job_id, queue, (record_name, delivery.digest, holder, UNVERIFIED), change)
+        check = ONLY_IF_OPEN if change.only_if_open else UNVERIFIED
+        reply = await self._change(job_id, queue, (record_name, delivery.digest, holder, check), change)
+        if reply == NOT_OPEN:
+            raise NotOpenError
         if isinstance(reply, list):  # the state alone does not decide
             record, sent, is_cancelled = reply
             if not await self._has_lock(delivery, queue, change, is_required=requires_lock):

@@ -10,7 +10,7 @@ import pytest
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.keys import ResultKeys
 from redbroker.engine.shares.deliveries import JobDelivery
-from redbroker.engine.shares.results import second_id
+from redbroker.engine.shares.results import Results, second_id
 from redbroker.security.permissions import Permission
 from tests.support.queue_calls import ID, Team
 from tests.support.worker import DirectWorker
@@ -83,3 +83,44 @@ async def test_each_state_of_a_batch_must_name_a_partition_of_the_topic(worker: 
     states = [[number, ID, -1, "", "f", 60_000, 0, 0, ""] for number in (0, partition, 0)]
     assert await shop.call("register_many", states=states) is ErrorCode.UNKNOWN_TOPIC_ID
     assert await worker.engine.results.read(ID) is None
+
+
+async def test_a_job_begins_and_ends_without_a_read_of_its_state(
+    worker: DirectWorker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shop = await Team.of(worker, "shop")
+    await shop.call("register", offset=0)
+    with monkeypatch.context() as patch:
+        patch.delattr(Results, "read")
+        assert await shop.call("begin", delivery=list(DELIVERY)) is True
+        assert await shop.call("end", delivery=list(DELIVERY)) is None
+    assert await load_value(worker, ID) == b"=1"
+
+
+@pytest.mark.parametrize("is_other_job_gone", [False, True])
+async def test_a_delivery_finds_its_state_under_the_second_id(worker: DirectWorker, is_other_job_gone: bool) -> None:
+    bank = await Team.of(worker, "bank")
+    shop = await Team.of(worker, "shop")
+    await bank.call("register")
+    await shop.call("register", offset=0)
+    if is_other_job_gone:
+        key = ResultKeys(worker.settings.key_prefix, ID).result
+        await worker.engine.storage.call(key, "DEL", key)
+    assert await shop.call("begin", delivery=list(DELIVERY)) is True
+    await shop.call("end", delivery=list(DELIVERY))
+    assert await load_value(worker, ID) is None
+    assert await load_value(worker, second_id(ID, "shop.jobs")) == b"=1"
+
+
+async def test_a_delivery_pays_for_the_result_that_it_loads(worker: DirectWorker) -> None:
+    shop = await Team.of(worker, "shop")
+    await shop.call("register", offset=0)
+    await shop.call("end", data=b"=" + bytes(100_000))
+    await shop.limit("producer_byte_rate", 10_000)
+    await shop.call("end", delivery=list(DELIVERY))
+    assert shop.throttle_ms > 0
+
+
+async def load_value(worker: DirectWorker, job_id: str) -> bytes | None:
+    job = await worker.engine.results.read(job_id)
+    return None if job is None else job.value

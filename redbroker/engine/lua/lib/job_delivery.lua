@@ -6,9 +6,13 @@
 -- If the state does not show that a delivery may change it, the script replies with `ask_partition`. The caller checks
 -- the record and its lock (shares/deliveries.py), and repeats the call with `verified`.
 --
+-- A worker has more rules for a state that is new, of another queue, or has a result. With ONLY_IF_OPEN as `verified`,
+-- begin_job and store_result leave such a state alone. So the worker need not read each state before it changes it.
+--
 -- USES     clock
 
 local OTHER_JOB = -2 -- the reply if the record only has the id of this job
+local ONLY_IF_OPEN, NOT_OPEN = -1, -3
 
 -- Returns the fields of a job's state by their names. One that is missing is false.
 local function load_job(hash)
