@@ -16,12 +16,12 @@ local ONLY_IF_OPEN, NOT_OPEN = -1, -3
 
 -- Returns the fields of a job's state by their names. One that is missing is false.
 local function load_job(hash)
-  local fields = redis.call('HMGET', hash,
-    'queue', 'value', 'cancel', 'sent', 'attempt', 'until', 'record', 'digest', 'holder', 'failing')
+  local queue, value, cancel, sent, attempt, until_ms, record, digest, holder, failing = unpack(redis.call(
+    'HMGET', hash, 'queue', 'value', 'cancel', 'sent', 'attempt', 'until', 'record', 'digest', 'holder', 'failing'))
   return {
-    queue = fields[1], value = fields[2], cancel = fields[3], sent = fields[4],
-    attempt = tonumber(fields[5] or 0), until_ms = tonumber(fields[6] or 0),
-    record = fields[7], digest = fields[8], holder = fields[9], failing = fields[10],
+    queue = queue, value = value, cancel = cancel, sent = sent,
+    attempt = tonumber(attempt or 0), until_ms = tonumber(until_ms or 0),
+    record = record, digest = digest, holder = holder, failing = failing,
   }
 end
 
