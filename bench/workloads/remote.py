@@ -66,6 +66,12 @@ def remote_jobs(contender: Contender, sizes: Sizes) -> Samples:
     return compared("remote_jobs", remote("jobs", contender, **load), direct("jobs", contender, **load), "jobs_per_s")
 
 
+def remote_job_sending(contender: Contender, sizes: Sizes) -> Samples:
+    """Sends of jobs with options, and of plain jobs, all through the worker."""
+    shares, _ = remote("job_sending", contender)
+    return {"remote_job_sending": Sample(shares["one_option"])}
+
+
 def with_ratios(*names: str) -> list[str]:
     """The measures that `compared` returns."""
     return [each for name in names for each in (name, f"{name}_ratio")]
@@ -76,4 +82,5 @@ ALL = (
     Workload(remote_consume, with_ratios("remote_getmany_100", "remote_getmany_1k")),
     Workload(remote_handler, with_ratios("remote_handler")),
     Workload(remote_jobs, with_ratios("remote_jobs")),
+    Workload(remote_job_sending, ("remote_job_sending",)),
 )

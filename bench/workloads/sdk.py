@@ -93,6 +93,12 @@ def job_functions(contender: Contender, sizes: Sizes) -> Samples:
     return {"job_functions": Sample(found["handling"]), "job_functions_send": Sample(found["sending"])}
 
 
+def job_sending(contender: Contender, sizes: Sizes) -> Samples:
+    """Sends of jobs with options, and of plain jobs."""
+    shares, _ = direct("job_sending", contender)
+    return {"job_sending_one": Sample(shares["one_option"]), "job_sending_two": Sample(shares["result-unique"])}
+
+
 def job_running(contender: Contender, sizes: Sizes) -> Samples:
     """A backlog of jobs with options, and one of plain jobs."""
     ratios, _ = direct("job_running", contender)
@@ -156,6 +162,7 @@ ALL = (
     Workload(
         job_running, ("job_running_unique", "job_running_result", "job_running_result_unique", "job_running_delayed")
     ),
+    Workload(job_sending, ("job_sending_one", "job_sending_two")),
     Workload(own_process, ("jobs_own_process",)),
     Workload(outbox, ("outbox_events", "outbox_p99")),
     Workload(trace, ("trace", "trace_single_found", "trace_single")),
