@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from unittest.mock import patch
 
 from bench.growth.stage import TIMEOUT_MS, Stage
-from redbroker import RedBroker, session, tumbling
+from redbroker import Producer, RedBroker, session, tumbling
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
@@ -103,6 +103,11 @@ async def add_partitions(stage: Stage) -> None:
 
 async def produce(stage: Stage) -> None:
     await stage.produce("t", records([b"key"]))
+
+
+async def run_producer(stage: Stage) -> None:
+    async with Producer(f"kafka://{stage.bootstrap}") as producer:
+        await producer.send("t", b"1")
 
 
 async def fetch(stage: Stage, whole: bool = False) -> None:
@@ -370,6 +375,7 @@ THINGS = {
         {
             "produce": PRODUCE,
             "fetch": FETCH,
+            "producer": Row("open a producer with `kafka://`, and send a record", run_producer),
             "metadata": Row("metadata of one", metadata),
             "create": Row("create and delete one", create_and_delete),
             "join": JOIN,

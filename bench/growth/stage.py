@@ -34,6 +34,7 @@ class Stage:
     stack: contextlib.AsyncExitStack
     size: int
     channel: Channel | None = None
+    bootstrap: str = ""
     numbers: itertools.count[int] = field(default_factory=itertools.count)
     kept: dict[str, Any] = field(default_factory=dict)
 
@@ -91,4 +92,4 @@ async def a_stage(storage: Running, size: int, worker: Mapping[str, str] | None)
         stack.callback(channel.close)
         await channel.load_api_versions(__version__)
         engine = await stack.enter_async_context(Engine.open(Settings(storage_url=url)))
-        yield Stage(url, engine, list(running.pids.values()), stack, size, channel)
+        yield Stage(url, engine, list(running.pids.values()), stack, size, channel, running.bootstrap)

@@ -92,14 +92,13 @@ class RemoteEngine:
     @classmethod
     @contextlib.asynccontextmanager
     async def open(cls, settings: Settings, brokers: Brokers) -> AsyncIterator[RemoteEngine]:
-        """Connect, log in, and read the topics. The end of the block closes `brokers`."""
+        """Connect and log in. The end of the block closes `brokers`."""
         await anyio.lowlevel.checkpoint()  # anyio imports its code for asyncio at its first use
         async with Lifetime() as lifetime:
             lifetime.callback(brokers.close)
             await brokers.open()
             engine = cls(settings, brokers)
             lifetime.at_end(engine.tasks.stop)
-            await engine.topics.reload()
             lifetime.run(engine.topics.run())
             lifetime.run(engine.lost_writes.run())
             lifetime.run(engine.groups.pauses.run())

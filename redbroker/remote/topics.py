@@ -1,7 +1,8 @@
 """The topics that a process may see, with their configs and leaders.
 
 Kafka's protocol has no notifications. So the topics that the process has asked for are read every
-`metadata_refresh_ms`, and after an error. The list of all others is read rarely.
+`metadata_refresh_ms`, and after an error. The list of all others is read rarely, and only if the process has asked for
+it: a producer never does, so its cost does not depend on the number of topics.
 """
 
 from __future__ import annotations
@@ -39,6 +40,8 @@ TOPIC_RESOURCE_TYPE = 2
 """The type of resource in the APIs for configs."""
 LIST_INTERVAL_S = 60.0
 """The list of all topics is read again after this time."""
+FORGET_S = 60.0
+"""A topic that does not exist is no longer requested if the process has not asked for it for this long."""
 REFUSED_RETRY_S = 10.0
 """Topics that this login may not see are requested again after this time."""
 GAP_S = 0.12
@@ -87,7 +90,7 @@ class RemoteTopics:
     """Caches the topics of the brokers, and creates and configures topics. It implements `ClientTopics`.
 
     A topic is "in use" after the process has asked for it by name or id. `refused` has the error of each one that this
-    login may not see.
+    login may not see. `is_listed` is False until the first `reload` has succeeded: `all` has only the topics in use.
     """
 
     losses = 0  # how often the storage has lost its data: a client of the Kafka port cannot detect that
@@ -97,9 +100,12 @@ class RemoteTopics:
         self._settings = settings
         self.refused: dict[str, KafkaError] = {}
         self.forbids_creation = "" if settings.auto_create_topics else "auto_create_topics"
+        self.is_listed = False
+        self._needs_list = False
         self._topics: dict[str, Topic] = {}
         self._cached_by_id: dict[UUID, CachedTopic] = {}
         self._names_in_use: set[str] = set()
+        self._missing_since_s: dict[str, float] = {}  # names in use without a topic, until they are asked for again
         self._refused_s = 0.0  # when the refused topics were asked for
         self._watchers: set[Callable[[], None]] = set()
         self._changed = asyncio.Event()
@@ -119,7 +125,10 @@ class RemoteTopics:
                 check_name(name)
                 self._names_in_use.add(name)
                 self.changed()
-        return self._topics.get(name)
+        topic = self._topics.get(name)
+        if topic is None:
+            self._missing_since_s.pop(name, None)
+        return topic
 
     def by_id(self, topic_id: UUID) -> Topic | None:
         """Return the topic with this id from the cache, or None. From then on, it is refreshed in the background."""
@@ -130,7 +139,10 @@ class RemoteTopics:
         return self._topics
 
     def watch(self, callback: Callable[[], None]) -> Callable[[], None]:
-        """Call `callback` whenever a topic is added, changed or removed. Return the function that ends this."""
+        """Call `callback` whenever a topic is added, changed or removed. Return the function that ends this.
+
+        A watcher that waits for a missing topic must call `get` after each callback, or the topic is forgotten.
+        """
         self._watchers.add(callback)
         return lambda: self._watchers.discard(callback)
 
@@ -177,7 +189,7 @@ class RemoteTopics:
                     await self._changed.wait()
             self._changed.clear()
             try:
-                if time.monotonic() - self._listed_s > LIST_INTERVAL_S:
+                if self._needs_list and time.monotonic() - self._listed_s > LIST_INTERVAL_S:
                     await self.reload()
                 else:
                     await self.refresh()
@@ -188,7 +200,11 @@ class RemoteTopics:
             await backoff.sleep()
 
     async def reload(self) -> None:
-        """Read the list of all topics into the cache, unless another task began to do so after this call."""
+        """Read the list of all topics into the cache, unless another task began to do so after this call.
+
+        From then on, the list is also read in the background.
+        """
+        self._needs_list = True
         called_s = time.monotonic()
         async with self._read_lock:
             if self._listed_s <= called_s:  # otherwise another task has just done it
@@ -200,6 +216,7 @@ class RemoteTopics:
                 # The list omits topics that this login may not see. So ask by name for missing topics that are in use.
                 entries += await self._read_metadata(self._choose_names_to_read() - listed_names)
                 await self._update(entries)
+                self.is_listed = True
                 self._listed_s = began_s
                 self._refreshed_s = began_s
 
@@ -291,6 +308,7 @@ class RemoteTopics:
                 self.refused[entry.name] = self._brokers.make_permission_error(Permission.DESCRIBE_TOPIC, entry.name)
             elif entry.error_code in MISSING_TOPIC_ERRORS:
                 self._remove(entry.name)
+                self._forget_if_unused(entry.name)
 
     async def _read_configs(self, names: Sequence[str]) -> dict[str, TopicConfigs]:
         """Read the configs of these topics from a broker, and return them by topic name.
@@ -339,6 +357,7 @@ class RemoteTopics:
                 topic = previous  # callers detect a change by the identity of the object
             del self._cached_by_id[previous.id]
         self._topics[topic.name] = topic
+        self._missing_since_s.pop(topic.name, None)
         replication_factor = min((len(partition.replica_nodes) for partition in entry.partitions), default=1)
         since_s = cached.since_s if cached else time.monotonic()
         self._cached_by_id[topic.id] = CachedTopic(topic, leaders, replication_factor, since_s)
@@ -356,6 +375,20 @@ class RemoteTopics:
         if len(self._brokers.nodes) == 1 or time.monotonic() - self._cached_by_id[topic.id].since_s > SPREAD_S:
             del self._topics[name], self._cached_by_id[topic.id]
             self._warn_of_loss(name)
+            self._notify_watchers()
+
+    def _forget_if_unused(self, name: str) -> None:
+        """Stop requesting a missing topic if the process has not asked for it for `FORGET_S`.
+
+        The watchers are notified, so that one that still waits for the topic asks for it again.
+        """
+        if name in self._topics or name not in self._names_in_use:
+            return
+        now_s = time.monotonic()
+        missing_since_s = self._missing_since_s.setdefault(name, now_s)
+        if now_s - missing_since_s > FORGET_S:
+            del self._missing_since_s[name]
+            self._names_in_use.remove(name)
             self._notify_watchers()
 
     def _warn_of_loss(self, name: str) -> None:

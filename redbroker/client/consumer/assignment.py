@@ -49,20 +49,30 @@ class Assignment:
         self.listener = RebalanceListener()
         self.topics: ClientTopics | None = None
         """None while the consumer is closed."""
-        self.topic_ids_at_subscription: frozenset[UUID] | None = None
+        self._awaits_topic_list = False
+        self._topic_ids_at_subscription: frozenset[UUID] | None = None
         """IDs of the topics that existed when the consumer subscribed. Newer topics are read from their start."""
+
+    def note_subscription(self) -> None:
+        """Remember which topics exist now. If an outage has prevented their first listing, that is done later."""
+        assert self.topics is not None
+        self._awaits_topic_list = not self.topics.is_listed
+        if self.topics.is_listed:
+            self._topic_ids_at_subscription = frozenset(topic.id for topic in self.topics.all().values())
 
     def add(self, partitions: Collection[TopicPartition], *, rebalancing: bool = False) -> None:
         """Add partitions. With `rebalancing`, they are not read until that flag of their state is cleared.
 
         A topic that was created after the subscription is marked to be read from its start.
         """
+        if self._awaits_topic_list and self.topics is not None:
+            self.note_subscription()
         for partition in sorted(partitions):
             topic = self.topics.get(partition.topic) if self.topics is not None else None
             state = PartitionState(partition, topic)
             state.rebalancing = rebalancing
-            if topic is not None and self.topic_ids_at_subscription is not None:
-                state.from_beginning = topic.id not in self.topic_ids_at_subscription
+            if topic is not None and self._topic_ids_at_subscription is not None:
+                state.from_beginning = topic.id not in self._topic_ids_at_subscription
             self._partitions[partition] = state
         self._on_change()
 

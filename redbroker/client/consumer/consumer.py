@@ -150,6 +150,12 @@ class Consumer:
         if not self._shared:
             await self._stack.enter_async_context(self._connection)
         engine = self._connection.engine
+        try:
+            if not engine.topics.is_listed:  # the list shows later which topics are newer than the subscription
+                await engine.topics.catch_up(())
+        except BaseException:
+            await self._stack.aclose()
+            raise
         self._open_engine = engine
         self._assignment.topics = engine.topics
         keep_freed_memory(self.config.prefetch_bytes)
@@ -248,7 +254,7 @@ class Consumer:
             return
         if self.membership is not None or "membership" in self._tasks:
             raise RuntimeError("This consumer is subscribed already. Fix: `await consumer.unsubscribe()` first.")
-        self._assignment.topic_ids_at_subscription = frozenset(topic.id for topic in self._engine.topics.all().values())
+        self._assignment.note_subscription()
         if self.config.group_id is None:
             if pattern:
                 raise KafkaError(ErrorCode.INVALID_GROUP_ID, "A pattern needs a group. Fix: set group_id.")

@@ -565,7 +565,7 @@ class PartitionQueue:
         """Look the topic up again. If it was deleted, fail all batches and return False."""
         topics = self._state.engine.topics
         with contextlib.suppress(KafkaError):
-            await topics.reload()
+            await topics.refresh()
             topic = topics.get(self.topic.name)
             if topic is None or self.partition >= topic.partitions:
                 message = f"{self.topic.name}:{self.partition} was deleted before its records were stored."

@@ -189,7 +189,8 @@ class Producer:
         Records of one partition are stored in the order of the calls. If the call itself raises, nothing is sent:
         `BufferFullError` (wait with `await producer.ready()`), `SerializationError`, and DeliveryError with
         MESSAGE_TOO_LARGE, INVALID_RECORD (no key on a compacted topic), INVALID_TIMESTAMP or
-        UNKNOWN_TOPIC_OR_PARTITION.
+        UNKNOWN_TOPIC_OR_PARTITION. While the topic is still looked up, the `Delivery` has these errors instead. With
+        `kafka://`, that is so for the first records of each topic, unless you have awaited `partitions_for`.
 
             deliveries = [producer.send_nowait("orders", line) for line in lines]
             await producer.flush()

@@ -220,7 +220,7 @@ class KnownTopics:
         """
         if self.lacks_partition(name, partition):
             with contextlib.suppress(KafkaError):
-                await self._topics.reload()
+                await self._topics.refresh()
 
     async def flush(self) -> None:
         """Wait until every accepted record is stored or has failed. Call it within `ProducerState.flushing`."""

@@ -47,7 +47,7 @@ class KnownTopics(Protocol):
     """The part of `ClientTopics` that this module uses."""
 
     def by_id(self, topic_id: UUID, /) -> Topic | None: ...
-    async def reload(self) -> object: ...
+    async def refresh(self) -> object: ...
 
 
 class EpochLog(Protocol):
@@ -194,7 +194,7 @@ class LostWrites:
             for target in targets:
                 have_responded &= await self._read_doubtful_transactions(target)
             if any(target.written.lost_ranges for target in targets):
-                await self._topics.reload()  # the offsets also begin again if a topic was deleted and created again
+                await self._topics.refresh()  # the offsets also begin again if a topic was deleted and created again
         except KafkaError as error:
             log.debug("The records that were sent will be checked later: %s", error)
             return False

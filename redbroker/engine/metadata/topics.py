@@ -98,6 +98,7 @@ class Topics(TopicCache, NotifiedFollower):
         self.on_vanished: Callable[[Topic], None] = lambda topic: None
         """Is called for a topic that is gone because Redis has returned empty, or with older data."""
         self.losses = 0
+        self.is_listed = True  # an engine reads all topics when it opens
         """How often Redis was empty, although there were topics."""
         # The partitions and configs that `ensure` was last called with, by topic.
         self._ensured: dict[str, tuple[int | None, Mapping[str, ConfigValue | None] | None]] = {}
@@ -115,6 +116,10 @@ class Topics(TopicCache, NotifiedFollower):
         topic = self._put(name, stored)
         self._local_changes.setdefault(name, 0)  # its version is unknown
         return topic
+
+    async def refresh(self) -> None:
+        """Read the topics that have changed. Only through the Kafka port is this cheaper than `reload`."""
+        await self.reload()
 
     async def catch_up(self, names: Iterable[str]) -> None:
         """Do nothing, because notifications keep this cache up to date.
