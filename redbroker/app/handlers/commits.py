@@ -312,6 +312,10 @@ class SubscriptionCommits:
             if changes:
                 await self._store(changes, timeout_ms)
 
+    def has_changes(self, offsets: Mapping[TopicPartition, int]) -> bool:
+        """Advance the owned partitions to `offsets`, and return whether `commit` would store anything."""
+        return bool(self._collect_changes(offsets, closing=(), inherited={}))
+
     async def _load_inherited_deliveries(self, timeout_ms: float) -> dict[TopicPartition, tuple[bool, dict[int, int]]]:
         """Return `_load_deliveries` of each partition whose commit a reset replaces before a record has arrived.
 

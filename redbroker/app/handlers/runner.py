@@ -56,6 +56,8 @@ from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 log = logging.getLogger(get_earlier_logger_name(__name__))
 
 COMMIT_S = 0.2
+IDLE_COMMIT_S = 5.0
+"""How often an idle subscription looks for something to commit, although nothing has arrived."""
 """Time between commits."""
 GATHER_S = 0.05
 """With `exactly_once`, a commit waits up to so long while handlers finish without a pause."""
@@ -411,6 +413,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             for partition in self._idle_partitions - self.commits.partitions.keys():
                 if self._has_passed_only_markers(partition):
                     await self.commits.start(partition, self.consumer.polled_to(partition))
+                    self.consumer._fetcher.arrived.set()  # ends the idle wait for the next commit
 
     def _has_passed_only_markers(self, partition: TopicPartition) -> bool:
         """Return whether polls have moved past the commit of a partition without a record for the handler.
@@ -572,7 +575,15 @@ class SubscriptionRunner(Runner, RebalanceListener):
 
         With `exactly_once`, consumers see results only after a commit. So the wait ends as soon as a handler has
         finished, plus up to `GATHER_S` while more handlers keep finishing, so that they share one transaction.
+
+        An idle subscription first waits for its fetcher, because a timer every `COMMIT_S` would be most of its cost.
         """
+        if self._is_idle():
+            try:
+                async with timeout(IDLE_COMMIT_S):
+                    await self.consumer._fetcher.arrived.wait()
+            except TimeoutError:
+                return
         if self.buffer is None:
             await asyncio.sleep(COMMIT_S)
             return
@@ -584,6 +595,19 @@ class SubscriptionRunner(Runner, RebalanceListener):
             self.buffer.finished.clear()
             await asyncio.sleep(0)  # lets the record count as done
             await asyncio.sleep(0)  # lets the next one run
+
+    def _is_idle(self) -> bool:
+        """Return whether all is done and committed, so that only new records, positions or partitions need a commit."""
+        is_waiting_for_records = self._polling and not self.consumer._fetcher.arrived.is_set()
+        if not is_waiting_for_records:
+            return False
+        if self.buffer is not None and self.buffer.finished.is_set():
+            return False
+        offsets = self._committable_offsets()
+        for partition in self.consumer.assignment() - self._idle_partitions:
+            if partition not in offsets or not self.executor.all_done(partition):
+                return False
+        return not self.commits.has_changes(offsets)
 
     # --- rebalances ----------------------------------------------------------------------------------------------
 

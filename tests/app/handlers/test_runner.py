@@ -11,7 +11,7 @@ import pytest
 
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
-from redbroker.app.handlers.runner import IN_FLIGHT
+from redbroker.app.handlers.runner import COMMIT_S, IN_FLIGHT, POLL_MS
 from redbroker.app.retries import Retry, build_failure_headers
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock
@@ -90,6 +90,74 @@ async def test_a_group_that_begins_at_the_end_commits_that_and_skips_nothing_lat
         await until(lambda: len(seen) == 3)
     assert seen == ["new"] * 3
     assert await committed(connection, "g") == dict.fromkeys(ends, 2)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    "options", [{}, {"dlq": "dead"}, {"exactly_once": True}, {"batch": 2}], ids=["plain", "dlq", "once", "batch"]
+)
+async def test_an_idle_subscription_wakes_rarely_and_commits_new_work_as_soon_as_a_busy_one(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch, options: dict[str, Any]
+) -> None:
+    app = RedBroker(connection)
+    work = app.topic("orders", value=str, partitions=1)
+    finished = asyncio.Semaphore(0)
+    handler_s = 0.0
+    round_count = 0
+
+    @work.subscribe(group="g", **options)
+    async def handle(value: Any) -> None:
+        await asyncio.sleep(handler_s)
+        finished.release()
+
+    async with app:
+        commits = instance_of(app).handlers[0].commits
+        commit = commits.commit
+
+        async def count_round(*arguments: Any, **keywords: Any) -> None:
+            nonlocal round_count
+            round_count += 1
+            await commit(*arguments, **keywords)
+
+        monkeypatch.setattr(commits, "commit", count_round)
+        # The records end at different times between two rounds. The first one has no finished record before it.
+        for sent_count, duration_s in enumerate([0.5, 0.0, 0.3, 0.7, 1.5, 0.0], start=1):
+            await asyncio.sleep(2)
+            round_count = 0
+            await asyncio.sleep(10)
+            assert round_count <= 3
+            handler_s = duration_s
+            await work.send("tea")
+            await finished.acquire()
+            await asyncio.sleep(COMMIT_S + 0.05)
+            assert await committed(connection, "g") == {FIRST: sent_count}
+
+
+@pytest.mark.virtual_time
+async def test_an_idle_subscription_commits_new_partitions_and_markers_soon(connection: Connection) -> None:
+    app = RedBroker(connection)
+    app.topic("orders", value=str, partitions=1).subscribe(group="g", auto_offset_reset="latest")(lambda text: None)
+    async with app:
+        consumer = instance_of(app).handlers[0].consumer
+        for partition in range(1, 4):
+            await asyncio.sleep(11)
+            await connection.engine.topics.grow("orders", partition + 1)
+            new_partition = TopicPartition("orders", partition)
+            await until(lambda new_partition=new_partition: consumer.polled_to(new_partition) == 0)
+            await asyncio.sleep(COMMIT_S + 0.05)
+            assert (await committed(connection, "g"))[new_partition] == 0
+    async with app:  # its partitions have a commit, and no record for the handler
+        consumer = instance_of(app).handlers[0].consumer
+        topic = connection.engine.topics.all()["orders"]
+        writer = await begun(connection)
+        for partition in range(4):
+            await asyncio.sleep(11)
+            await writer.write(topic, partition, b"aborted")
+            await writer.end(commit=False)
+            written = TopicPartition("orders", partition)
+            await until(lambda written=written: consumer.polled_to(written) == 2)
+            await asyncio.sleep(POLL_MS / 1000 + COMMIT_S + 0.05)
+            assert (await committed(connection, "g"))[written] == 2
 
 
 async def test_the_first_position_is_not_committed_again_after_a_revocation(connection: Connection) -> None:
