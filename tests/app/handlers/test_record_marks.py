@@ -182,11 +182,16 @@ async def test_only_the_faulty_record_is_a_dead_letter(connection: Connection, s
     limit = draw.randint(3, 5)
     durations_s = {number: draw.choice([0, 0, 0, 0.01]) for number in numbers}
     calls = Counter[int]()
+    deaths = Counter[int]()
+    dying = asyncio.Lock()  # unlike a killed process, a removed member calls handlers until it notices
 
     async def handle(number: int) -> int:
         calls[number] += 1
         if number == faulty or (number == unlucky and calls[number] == 1):
-            await lose_partitions(connection)
+            if not dying.locked():
+                deaths[number] += 1
+            async with dying:
+                await lose_partitions(connection)
         await asyncio.sleep(durations_s[number])
         return number
 
@@ -195,7 +200,8 @@ async def test_only_the_faulty_record_is_a_dead_letter(connection: Connection, s
         await wait_for_commits(connection, end_offsets)
     assert await read_numbers(connection, "dead") == [faulty]
     assert await read_numbers(connection, "results") == [number for number in numbers if number != faulty]
-    assert limit <= calls[faulty] <= limit + 1
+    assert calls[faulty] >= limit
+    assert deaths[faulty] <= limit + 1
 
 
 SERVICE = """
