@@ -23,7 +23,7 @@ from redbroker.engine.keys import TransactionKeys
 from redbroker.engine.transactions import maintenance as transaction_maintenance
 from redbroker.settings.config import Settings
 from tests.support.leftovers import find_holders
-from tests.support.servers import Server
+from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.system
@@ -67,9 +67,9 @@ def no_garbage_collection() -> Iterator[None]:
     gc.enable()
 
 
-def use_and_delete(port: int, group_protocol: str) -> None:
+def use_and_delete(workers: list[Worker], group_protocol: str) -> None:
     """Write to the topic in a transaction, read it in a new group, and delete both."""
-    config = {"bootstrap.servers": f"127.0.0.1:{port}", "client.id": NAME, "log_level": 0}
+    config = {"bootstrap.servers": f"127.0.0.1:{workers[0].port}", "client.id": NAME, "log_level": 0}
     admin = AdminClient(config)
     producer = Producer(config | {"transactional.id": NAME, "retry.backoff.ms": 10})
     producer.list_topics(NAME, TIMEOUT_S)
@@ -80,10 +80,10 @@ def use_and_delete(port: int, group_protocol: str) -> None:
     producer.commit_transaction(TIMEOUT_S)
 
     group_config = {"group.id": NAME, "group.protocol": group_protocol, "auto.offset.reset": "earliest"}
-    consumer = Consumer(config | group_config | {"fetch.wait.max.ms": 10})
+    consumer = Consumer(config | group_config | {"fetch.wait.max.ms": 100})
     consumer.subscribe([NAME])
     assert len(consumer.consume(PARTITIONS, TIMEOUT_S)) == PARTITIONS
-    assert consumer.poll(0.1) is None  # these requests wait for records
+    wait_until(lambda: any(worker.broker.followers for worker in workers), TIMEOUT_S, "a Fetch waits on the fast path")
     consumer.commit(asynchronous=False)
     consumer.close()
 
@@ -123,7 +123,7 @@ async def test_nothing_stays_of_a_deleted_topic_and_group_and_their_clients(
         return isinstance(item, uuid.UUID) and item == topic.id
 
     assert find_holders(workers, is_leftover)
-    await asyncio.to_thread(use_and_delete, workers[0].port, group_protocol)
+    await asyncio.to_thread(use_and_delete, workers, group_protocol)
     await expire_transactional_id(workers)
     await engine.topics.create("next")  # the position in the journal of topics names its last entry
 
