@@ -150,6 +150,12 @@ def trace(contender: Contender, sizes: Sizes) -> Samples:
     }
 
 
+def idle_service(contender: Contender, sizes: Sizes) -> Samples:
+    """A service that gets no records."""
+    found, _ = direct("idle_service", contender)
+    return {name: Sample(value) for name, value in found.items()}
+
+
 BOTH = (BASELINE, "valkey")
 ALL = (
     Workload(sdk_produce, ("sdk_produce_100", "sdk_produce_1k"), BOTH),
@@ -164,6 +170,7 @@ ALL = (
     ),
     Workload(job_sending, ("job_sending_one", "job_sending_two")),
     Workload(own_process, ("jobs_own_process",)),
+    Workload(idle_service, ("idle_service_cpu", "idle_service_redis", "idle_service_commands"), warm=False),
     Workload(outbox, ("outbox_events", "outbox_p99")),
     Workload(trace, ("trace", "trace_single_found", "trace_single")),
     *map(streams, ("map", "count", "window")),
