@@ -152,7 +152,7 @@ def trace(contender: Contender, sizes: Sizes) -> Samples:
 
 def idle_service(contender: Contender, sizes: Sizes) -> Samples:
     """A service that gets no records."""
-    found, _ = direct("idle_service", contender)
+    found, _ = direct("services.idle", contender)
     return {name: Sample(value) for name, value in found.items()}
 
 

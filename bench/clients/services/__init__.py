@@ -1,0 +1,1 @@
+"""Whole services, with handlers, queues and streams together."""
