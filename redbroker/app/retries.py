@@ -13,6 +13,7 @@ the state of its attempts:
     redbroker-group             group whose handler failed
     redbroker-origin            topic/partition/offset/timestamp in ms of the original record
     redbroker-source            topic that the handler has read, if it is not that of the origin; in dead letters only
+    redbroker-behind            offset of an earlier record that kept the group from committing; in dead letters only
     redbroker-cause             class and message of the exception
     redbroker-traceback         end of the traceback; in dead letters only
     redbroker-rerun             random id, if a user has sent the record to this group again; in retry topics only
@@ -51,6 +52,7 @@ __all__ = [
 Headers = Sequence[tuple[str, bytes | None]]
 HEADER_PREFIX = "redbroker-"
 SOURCE_HEADER = HEADER_PREFIX + "source"
+BEHIND_HEADER = HEADER_PREFIX + "behind"
 RERUN_HEADER = HEADER_PREFIX + "rerun"
 CAUSE_LENGTH_MAX = 1_000
 TRACEBACK_BYTES_MAX = 3_000

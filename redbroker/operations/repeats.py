@@ -5,17 +5,19 @@ The commands and the console ask this first. `resend` and `rerun` themselves sen
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.operations.dead_letters.letters import DeadLetter, load_marks, read_dead_letters, resolve_span
+from redbroker.operations.records.nearest import read_nearest_record
 from redbroker.operations.trace.copies import classify_record
 from redbroker.operations.trace.copy_reader import CopyReader
 from redbroker.operations.trace.evidence import Evidence, load_evidence
 from redbroker.operations.trace.lines import Outcome, RecordPosition
-from redbroker.operations.trace.outcomes import HANDLED_AGAIN
+from redbroker.operations.trace.outcomes import HANDLED_AGAIN, MAYBE_HANDLED_AGAIN, NOT_COMMITTED, WAITS_AGAIN
 from redbroker.operations.trace.timeline import build_lines
 
 if TYPE_CHECKING:
@@ -55,17 +57,44 @@ class Findings:
 
 
 async def _load_evidence(cluster: Cluster, copies: list[Copy], may_read: Callable[[str], bool]) -> Evidence:
-    """Load what is stored about some records, also the copies that were resent to their topics. Raises KafkaError."""
+    """Load what is stored about some records, also what a trace gets from its search. Raises KafkaError."""
     evidence = await load_evidence(cluster, copies, may_read)
+    more_copies = await _read_unpassed_originals(cluster, evidence)
+    more_copies += await _read_resent_copies(cluster, evidence, may_read)
+    if not more_copies:
+        return evidence
+    return await load_evidence(cluster, evidence.copies + more_copies, may_read)
+
+
+async def _read_unpassed_originals(cluster: Cluster, evidence: Evidence) -> list[Copy]:
+    """Return the stored originals of dead letters, except those that their groups are known to have committed."""
+    originals = set()
+    for letter in evidence.copies:
+        name, partition, offset = letter.original.position
+        progress = evidence.progress.get(name, {}).get(letter.group)  # only topics that the user may read have some
+        if letter.kind == "dead letter" and progress and offset >= progress.commits.get((name, partition), 0):
+            originals.add(letter.original)
+    copies = []
+    for original in originals:
+        name, partition, offset = original.position
+        topic = cluster.get_topics().get(name)
+        if topic is None or partition >= topic.partitions:
+            continue
+        if record := await read_nearest_record(cluster, topic, partition, offset, step=1):
+            copies.append(classify_record(topic, partition, record))
+    return [copy for copy in copies if copy.original in originals]  # the topic may be a new one with the same name
+
+
+async def _read_resent_copies(cluster: Cluster, evidence: Evidence, may_read: Callable[[str], bool]) -> list[Copy]:
+    """Return the copies that were resent to their topics."""
     originals = {copy.original for copy in evidence.copies if evidence.letter_states.get(copy.position) == "resent"}
     if not originals:
-        return evidence
-    # A trace gets these copies from its search.
+        return []
     names = {original.position.topic for original in originals}
     topics = [topic for name, topic in cluster.get_topics().items() if name in names and may_read(name)]
     reader = CopyReader(cluster, originals)
     await reader.read_topics(topics)
-    return await load_evidence(cluster, evidence.copies + reader.copies, may_read)
+    return reader.copies
 
 
 def _describe_failed_check(error: KafkaError) -> str:
@@ -146,18 +175,20 @@ async def check_resend(
     except KafkaError as error:
         findings.notes.append(_describe_failed_check(error))
         return findings
-    findings.repeats += _describe_repaired(copies, evidence, cluster.caller.sees_group)
+    _add_repetitions(findings, copies, evidence, cluster.caller.sees_group)
     if not selection.only_failed_group:
         findings.notes += _describe_open_elsewhere(topic, evidence)
     return findings
 
 
-def _describe_repaired(letters: Sequence[Copy], evidence: Evidence, sees_group: Callable[[str], bool]) -> list[str]:
-    """Return a sentence for each dead letter whose record has reached its group again in another way."""
+def _add_repetitions(
+    findings: Findings, letters: Sequence[Copy], evidence: Evidence, sees_group: Callable[[str], bool]
+) -> None:
+    """Add a repeat for each dead letter whose record reaches its group again in another way, or a note if it may."""
     lines = build_lines(evidence, sees_group)
     outcomes = {(line.origin, outcome.group): outcome for line in lines for outcome in line.outcomes}
     groups = {copy.position: copy.group for copy in evidence.copies}  # with their names after a rename
-    sentences = []
+    positions_by_doubt: defaultdict[str, list[RecordPosition]] = defaultdict(list)
     for letter in letters:
         letter = letter._replace(group=groups.get(letter.position, letter.group))
         origin = letter.original.position
@@ -165,10 +196,19 @@ def _describe_repaired(letters: Sequence[Copy], evidence: Evidence, sees_group: 
         if outcome is None:
             continue
         if outcome.state in UNFINISHED_STATES:
-            sentences.append(f"{origin} was sent to the group {letter.group} again after it became {letter.position}.")
+            findings.repeats.append(
+                f"{origin} was sent to the group {letter.group} again after it became {letter.position}, or still"
+                " waits for it."
+            )
         elif outcome.state == "done" or outcome.detail == HANDLED_AGAIN:
-            sentences.append(f"The group {letter.group} has handled {origin} since it became {letter.position}.")
-    return sentences
+            findings.repeats.append(f"The group {letter.group} has handled {origin} since it became {letter.position}.")
+        elif outcome.detail == WAITS_AGAIN:
+            findings.repeats.append(f"The group {letter.group} has not finished {origin}, so it would handle it twice.")
+        elif outcome.detail in (NOT_COMMITTED, MAYBE_HANDLED_AGAIN):
+            positions_by_doubt[outcome.detail].append(letter.position)
+    for doubt, positions in positions_by_doubt.items():
+        names = ", ".join(map(str, positions))
+        findings.notes.append(f"A resend of {names} may repeat work. {doubt}")
 
 
 def _describe_open_elsewhere(topic: Topic, evidence: Evidence) -> list[str]:

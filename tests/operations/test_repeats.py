@@ -118,3 +118,12 @@ def test_records_without_failure_headers_can_be_dismissed(shop: Shop) -> None:
     commands.out("produce billing.dlq --file", shop.teams.file("records", "one\ntwo\n"))
     assert commands.json("dlq dismiss billing.dlq 0:1 --yes")["waiting"] == 2
     assert commands.json("dlq dismiss billing.dlq --all --yes")["waiting"] == 0
+
+
+def test_a_dead_letter_is_not_sent_to_a_stopped_group_that_will_read_its_record_again(shop: Shop) -> None:
+    commands = shop.teams.redis
+    commands.out("group seek billing --topic orders --to start --yes")
+    assert "has not finished orders:0:0" in commands.error(RESEND)
+    assert commands.out("trace tea --values").count("The record also waits") == 1
+    commands.out("dlq resend mail.dlq 0:0 --only-failed-group --yes")
+    assert shop.serve() == {"billing": 1, "mail": 1}

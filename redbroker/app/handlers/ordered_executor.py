@@ -161,6 +161,14 @@ class OrderedExecutor(KeyedExecutor[ConsumerRecord]):
                 return False
         return True
 
+    def find_failed_before(self, record: ConsumerRecord) -> int | None:
+        """Return the offset of the oldest earlier record of the partition that has failed and is not done, or None."""
+        partition = TopicPartition(record.topic, record.partition)
+        queue = self._queues.get(partition)
+        if queue is None or queue not in self._delays:
+            return None
+        return min((offset for offset in self._delays[queue].failed_s if offset < record.offset), default=None)
+
     def submit(self, partition: TopicPartition, offset: int, key: Hashable, record: ConsumerRecord) -> None:
         """Queue a record, as `KeyedExecutor.submit` does. It also waits while an earlier one of its key is retried."""
         super().submit(partition, offset, key, record)

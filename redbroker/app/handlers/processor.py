@@ -89,6 +89,8 @@ class RecordProcessor:
         survives_failures = subscription.dlq is not None or subscription.options["retry"].attempts > 1
         self.result_sender = ResultSender(sender, self._confirm_session, resends=survives_failures)
         self.key_guard = KeyGuard(subscription.topic.name)
+        self.find_failed_before: Callable[[ConsumerRecord], int | None] = lambda record: None
+        """Returns the offset of an earlier record for which the commit of a record waits, but not its dead letter."""
 
     async def process(self, record: ConsumerRecord) -> None:
         """Handle one record, and return when it is done. Raises if the subscription must stop."""
@@ -321,7 +323,14 @@ class RecordProcessor:
         history = find_earlier_attempts(record, source)
         group = self._subscription.group
         await send_to_dlq(
-            self._sender_of(record), self._subscription.dlq, record, error, group=group, before=history, source=source
+            self._sender_of(record),
+            self._subscription.dlq,
+            record,
+            error,
+            group=group,
+            before=history,
+            source=source,
+            behind_offset=self.find_failed_before(record),
         )
         self._counts.dead += 1
 

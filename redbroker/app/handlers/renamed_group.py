@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import shlex
 from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -39,9 +40,12 @@ async def load_earlier_names(engine: ClientEngine, topic: str, group: str) -> li
     if new_name is not None:
         log.warning(
             "Group %r was renamed to %s, which continues its work in %s. This service ends the rename, and both groups"
-            " handle each record. Fix: stop it, and start it with the new name.",
+            " handle each record. Fix: stop it, and start it with the new name. To roll back instead, stop the"
+            " other service, and move its waiting retries back: `redbroker group rename %s %s --retries-only`.",
             group,
             repr(new_name) if new_name else "another group",
             topic,
+            shlex.quote(new_name or "NEW_NAME"),
+            shlex.quote(group),
         )
     return [rename["old"] for rename in renames if (rename["new"], rename["topic"]) == (group, topic)]

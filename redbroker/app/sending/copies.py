@@ -6,7 +6,7 @@ import logging
 from functools import partial
 from typing import Any, Protocol
 
-from redbroker.app.retries import SOURCE_HEADER, Headers, History, build_failure_headers
+from redbroker.app.retries import BEHIND_HEADER, SOURCE_HEADER, Headers, History, build_failure_headers
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error, format_error_location
@@ -50,16 +50,20 @@ async def send_to_dlq(
     group: str,
     before: History,
     source: str | None = None,
+    behind_offset: int | None = None,
 ) -> None:
     """Store a record in the dead-letter topic, with the error in its headers, and log the command that shows it.
 
     `before` has the record's earlier attempts and its origin. `source` is the topic of the subscription. It differs
     from that of the origin if the record has come with the headers of a failure, for example from a dead-letter topic.
+    `behind_offset` is that of an earlier record which waits for a retry, so that the group cannot commit this one.
     """
     name = format_record_position(before.topic, before.partition, before.offset)
     headers = build_failure_headers(record, error, group, before=before)
     if source is not None and source != before.topic:
         headers.append((SOURCE_HEADER, source.encode()))
+    if behind_offset is not None:
+        headers.append((BEHIND_HEADER, str(behind_offset).encode()))
     dead_letter = await send_copy(sender, dlq, record, headers, name)
     if dead_letter.offset >= 0:
         command = f"show {dead_letter.topic} {dead_letter.partition}:{dead_letter.offset}"

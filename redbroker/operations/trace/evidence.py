@@ -28,6 +28,7 @@ from redbroker.operations.dead_letters.retries import RETRY_TOPIC
 from redbroker.operations.trace.copies import find_corrected_original
 from redbroker.operations.trace.copy_reader import CopyReader, has_lost_records_since, select_dead_letter_topics
 from redbroker.operations.trace.forwarded import find_forwarded, separate_forwarded
+from redbroker.operations.trace.moved_retries import separate_moved_retries
 from redbroker.operations.trace.outcomes import GroupProgress
 from redbroker.operations.trace.renamed import merge_renamed_groups, rename_dead_letters
 
@@ -82,7 +83,7 @@ async def load_evidence(cluster: Cluster, found_copies: Sequence[Copy], may_read
         evidence = next_round.evidence
         if not next_round.needs_another:
             break
-    evidence.copies = await _drop_moved_retries(cluster, evidence.copies)
+    evidence.copies = await separate_moved_retries(cluster, evidence.copies, evidence.progress)
     evidence.copies = separate_forwarded(evidence.copies, evidence.progress)
     for copy in sorted([*evidence.copies, *reader.corrections], key=lambda copy: copy.record.timestamp):
         if original := find_corrected_original(copy):
@@ -90,21 +91,6 @@ async def load_evidence(cluster: Cluster, found_copies: Sequence[Copy], may_read
     evidence.copies = merge_renamed_groups(evidence.copies, evidence.progress, renames)
     await _load_named_groups(cluster, evidence)
     return evidence
-
-
-async def _drop_moved_retries(cluster: Cluster, copies: Sequence[Copy]) -> list[Copy]:
-    """Return the copies without the retries that a rename has moved. Their group has passed, but not handled them."""
-    retries = [copy for copy in copies if copy.kind == "retry"]
-    names = {copy.position.topic for copy in retries}
-    marks = {
-        name: await load_marks(cluster, topic) for name, topic in list(cluster.get_topics().items()) if name in names
-    }
-    moved_positions = set()
-    for copy in retries:
-        name, partition, offset = copy.position
-        if name in marks and marks[name][partition].get_state(offset) != "open":
-            moved_positions.add(copy.position)
-    return [copy for copy in copies if copy.position not in moved_positions]
 
 
 async def _load_named_groups(cluster: Cluster, evidence: Evidence) -> None:
@@ -237,7 +223,8 @@ class _Round:
                     continue
                 if topic.name.endswith(".retry-0") and not progress.has_deleted_repairs:
                     marks = await load_marks(self._cluster, topic)
-                    progress.has_deleted_repairs = not marks[partition].closed  # a rename marks what it has moved
+                    moved_count = marks[partition].closed.count(0, log.log_start_offset)  # a rename marks these
+                    progress.has_deleted_repairs = not moved_count
                 # This retry was not finished in step 2, so its successor can be newer than the reads of step 3.
                 if log.log_start_offset > progress.commits.get((topic.name, partition), 0):
                     has_offset = (topic.name, partition) in progress.commits

@@ -21,7 +21,7 @@ State = Literal[
     delayed    it is a job that is not due yet
     retrying   an attempt has failed, and another one follows
     dead       its last attempt has failed
-    resent     its dead letter was resent, and the copy was not found: it is corrected, or newer than the search
+    resent     its dead letter was resent, and the copy was not found, or went to all groups with a corrected value
     dismissed  its dead letter was dismissed
     cancelled  it is a job that was cancelled
     unknown    it may have succeeded or failed. `Outcome.detail` says why that is not known

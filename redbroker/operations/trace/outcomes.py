@@ -11,12 +11,13 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.job_results import encode_error, has_succeeded
+from redbroker.app.retries import BEHIND_HEADER
 from redbroker.operations.trace.lines import Outcome
 
 if TYPE_CHECKING:
     from redbroker.admin.reports.progress import ShareRecordRow
     from redbroker.engine.log.dead_letter_marks import DeadLetterState
-    from redbroker.operations.trace.copies import Copy
+    from redbroker.operations.trace.copies import Copy, Original
     from redbroker.operations.trace.lines import RecordPosition, Repair
 
 NO_DEAD_LETTERS = "It has ended, but may have failed: the group keeps no dead letters."
@@ -25,6 +26,16 @@ NO_GROUP = "The group no longer exists."
 SKIPPED_BY_RENAME = "The group began after this record, with the offsets of a rename that has ended."
 AFTER_REPAIR = "It had failed, and was sent again."
 HANDLED_AGAIN = "The group has handled it again since, but this dead letter is still open."
+WAITS_AGAIN = "The record also waits: the group has not passed it, and handles it again when it continues."
+NOT_COMMITTED = (
+    "The record also waits: the group has not committed it yet. The group handles it again if it has gone back, or if"
+    " it restarts or rebalances before the commit."
+)
+MAYBE_HANDLED_AGAIN = (
+    "The group may have handled it again since: when it failed, an earlier record waited for a retry with keep_order."
+    " A restart or rebalance during that wait has repeated both."
+)
+MOVED_RETRY = "A rename has moved its retry to another group, so this group has not finished it."
 
 
 @dataclass(slots=True)
@@ -47,6 +58,10 @@ class GroupProgress:
     """False for a share group that finishes a failed record without a copy. A consumer stops at such a record."""
     has_deleted_repairs: bool = False
     """Whether records that were sent to only this group are finished and deleted."""
+    moved_ms: dict[Original, int] = field(default_factory=dict)
+    """The records of which a rename has moved a retry away from this group, with the time of the newest such retry."""
+    predecessors: list[GroupProgress] = field(default_factory=list)
+    """Its progress under earlier names."""
     correction: Copy | None = None
     """The newest record that was sent with a corrected value instead of the one whose outcome is decided."""
     missing_topics: list[str] = field(default_factory=list)
@@ -74,11 +89,13 @@ def decide_outcome(
     elif newest_open is None:
         outcome = _describe_finished(progress, deliveries)
     elif newest_open.kind == "dead letter":
-        detail = HANDLED_AGAIN if not unfinished and _has_repair_after(newest_open, deliveries) else ""
+        detail = _explain_repetition(progress, newest_open, deliveries)
         outcome = Outcome(progress.group, "dead", newest_open.attempts, newest_open.error, detail=detail)
     else:
         outcome = _describe_unfinished(progress, newest_open)
 
+    if newest_open is None and _is_moved_away(progress, own_copies):
+        outcome = replace(outcome, state="unknown", detail=MOVED_RETRY)
     if progress.doubt and newest_open is None and outcome.state in ("done", "resent", "dismissed"):
         outcome = replace(outcome, state="unknown", detail=progress.doubt)
     if letters:
@@ -139,6 +156,38 @@ def _has_repair_after(letter: Copy, deliveries: Sequence[Copy]) -> bool:
     return any(copy.is_repair and copy.record.timestamp > letter.record.timestamp for copy in deliveries)
 
 
+def _is_moved_away(progress: GroupProgress, own_copies: Sequence[Copy]) -> bool:
+    """Return whether a rename has taken a retry from the group, and no copy has reached the group since.
+
+    `own_copies` are sorted, the oldest first.
+    """
+    if not own_copies:
+        return False
+    newest = own_copies[-1]
+    moved_ms = progress.moved_ms.get(newest.original)
+    return moved_ms is not None and (newest.kind == "original" or newest.record.timestamp <= moved_ms)
+
+
+def _has_deleted_repair(progress: GroupProgress, letter: Copy) -> bool:
+    """Return whether the copy of a resent dead letter can be among the repairs that were finished and deleted."""
+    return any(
+        group.has_deleted_repairs and letter.original not in group.moved_ms
+        for group in (progress, *progress.predecessors)
+    )
+
+
+def _explain_repetition(progress: GroupProgress, letter: Copy, deliveries: Sequence[Copy]) -> str:
+    """Return a sentence if the group gets the record of an open dead letter again without a resend, or nothing."""
+    if _has_repair_after(letter, deliveries):
+        return HANDLED_AGAIN
+    if not all(_is_finished(progress, copy) for copy in deliveries):
+        # In a running group, this is usual between a dead letter and the next commit.
+        return WAITS_AGAIN if progress.idle_reason else NOT_COMMITTED
+    if BEHIND_HEADER in dict(letter.record.headers):
+        return MAYBE_HANDLED_AGAIN
+    return ""
+
+
 def _describe_unfinished(progress: GroupProgress, copy: Copy) -> Outcome:
     """Return the outcome of a record whose newest open copy is one that the group has not finished."""
     waiting = Outcome(progress.group, "waiting", detail=progress.idle_reason)
@@ -170,7 +219,7 @@ def _describe_closed(
     if progress.correction and progress.correction.record.timestamp >= letter.record.timestamp:
         detail = f"It was resent with a corrected value, as {progress.correction.position}."
         return Outcome(progress.group, "resent", letter.attempts, letter.error, detail=detail)
-    if progress.has_deleted_repairs:
+    if _has_deleted_repair(progress, letter):
         return Outcome(progress.group, "done", detail=AFTER_REPAIR)
     return Outcome(progress.group, "resent", letter.attempts, letter.error)
 

@@ -48,6 +48,7 @@ def merge_renamed_groups(
             predecessor = groups.pop(rename["old"])
             successor = groups[rename["new"]]
             successor.doubt = successor.doubt or predecessor.doubt
+            successor.predecessors.append(predecessor)
             successor.takes_reruns |= predecessor.takes_reruns
     return merged_copies
 

@@ -12,7 +12,8 @@ from redbroker.admin.queue_removal import empty_queue
 from redbroker.cli.trace_view import _render_outcome
 from redbroker.operations.dead_letters.resending import Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
-from redbroker.operations.repeats import check_reruns
+from redbroker.operations.repeats import check_reruns, check_resend
+from redbroker.operations.trace.outcomes import MAYBE_HANDLED_AGAIN, NOT_COMMITTED, WAITS_AGAIN
 from tests.operations.trace.test_timeline import build_shop, list_states
 from tests.operations.trace.tracing import trace
 from tests.support.servers import Server
@@ -114,3 +115,48 @@ async def test_passed_on_headers_of_a_dead_letter_make_a_record_of_its_own(
     assert order_line.outcomes[0].dead_letter == ("orders.dlq", 0, 0)
     rows = [row.plain.strip() for row in _render_outcome(alert_line, alert_line.outcomes[0], group_chars=0)]
     assert ("repair: redbroker group rerun pager alerts 0:0" in rows) == (state == "dead")
+
+
+async def test_a_dead_letter_behind_a_waiting_record_says_that_it_may_be_handled_again(valkey: Server) -> None:
+    errors = {"before": KeyError, "slow": ValueError, "behind": KeyError}
+    successes = []
+
+    def build_service() -> RedBroker:
+        app = RedBroker(valkey.url)
+        retry = Retry(3, backoff_s=200, on=(ValueError,), keep_order=True)
+
+        @app.topic("orders", value=str, partitions=1).subscribe(group="billing", retry=retry, dlq="orders.dlq")
+        async def bill(order: str) -> None:
+            if order in errors:
+                raise errors[order]
+            successes.append(order)
+
+        return app
+
+    operator = RedBroker(valkey.url)
+    async with operator.sending():
+        cluster = OverRedis(operator.connection.engine)
+
+        async def examine() -> tuple[str, int, int]:
+            """Return the detail of the record `behind`, and the numbers of notes and repeats before a resend."""
+            await cluster.reload_topics()
+            [unaffected] = (await trace(cluster, "before")).lines[0].outcomes
+            [outcome] = (await trace(cluster, "behind")).lines[0].outcomes
+            assert (unaffected.state, unaffected.detail, outcome.state) == ("dead", "", "dead")
+            letters = cluster.get_topics()["orders.dlq"]
+            selection = Selection(only_failed_group=True)
+            findings = await check_resend(cluster, letters, selection, may_read=cluster.is_readable)
+            assert all(outcome.detail in note for note in findings.notes)
+            return outcome.detail, len(findings.notes), len(findings.repeats)
+
+        async with build_service() as service:
+            for order in errors:
+                await service.send("orders", order, key=order.encode())
+            await asyncio.sleep(10)
+            assert await examine() == (NOT_COMMITTED, 1, 0)
+        assert await examine() == (WAITS_AGAIN, 0, 1)
+        errors.clear()
+        async with build_service():
+            await asyncio.sleep(10)
+        assert successes == ["slow", "behind"]
+        assert await examine() == (MAYBE_HANDLED_AGAIN, 1, 0)
