@@ -219,6 +219,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
             # And results behind a record that waits must not stop the polls, which serve all partitions.
             if self.buffer is not None:
                 self.buffer.get_committable_offsets = self.executor.committable
+            else:  # with a buffer, a dead letter is stored together with its commit
+                self.processor.find_failed_before = self.executor.find_failed_before
         # Without idempotence, a repeated request could change the order of results that are sent concurrently.
         elif isinstance(self.executor, KeyedExecutor) and is_idempotent:
             self.processor.result_sender.start_next_handler = self.executor.release
