@@ -253,7 +253,7 @@ def test_a_repair_that_was_moved_and_then_deleted_is_not_done(teams: Teams, way:
     run.out(f"dlq resend {topic}.dlq --all --only-failed-group --yes")
     run.out(f"group rename {topic}-old {topic}-new --yes")
     run.out(f"group delete {topic}-new --retry-topics --yes")
-    assert re.search(f"{topic}-old +resent", run.out(f"trace {topic}"))
+    assert re.search(f"{topic}-old +unknown .*has moved its retry", run.out(f"trace {topic}"))
     run.out(f"topic trim {choose_retry_topic(topic, f'{topic}-old', 0)} --before 1 --yes")
     assert re.search(f"{topic}-old +resent", run.out(f"trace {topic}"))
 
