@@ -352,5 +352,5 @@ async def test_the_referee_notices_commits_that_are_read_after_the_dead_letters(
 
     monkeypatch.setattr(evidence._Round, "run", run_in_wrong_order)
     with pytest.raises(ExceptionGroup) as failure:
-        await run_shop(valkey.url, 0, monkeypatch)
+        await run_shop(valkey.url, 1, monkeypatch)
     assert failure.group_contains(AssertionError, match="is not done")
