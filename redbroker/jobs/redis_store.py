@@ -340,7 +340,7 @@ class RedisStore:
 
     async def begin_unique(self, topic: Topic, number: int, offset: int, id: str, unique: str) -> bool:
         """Mark a job with a unique key as begun, so that its key cannot cancel it. Return False if it was cancelled."""
-        return await self._delayed.begin(topic.name, number, offset, id, unique)
+        return await self._delayed.begin(topic, number, offset, id, unique)
 
     async def begin(
         self, id: str, attempt: int, lock_ms: int, keep_ms: int, delivery: JobDelivery | None = None

@@ -6,10 +6,13 @@
 -- KEYS     shares delayed delayed_batches
 -- ARGV     id unique_key batch
 -- RETURNS  advanced
--- USES     clock delayed
+-- USES     clock delayed write_for_wait
 
 local due_ms = redis.call('HEXISTS', delayed_batches, id) == 1 and redis.call('ZSCORE', delayed, id .. unique_key)
-if not due_ms then return 0 end
+if not due_ms then
+  write_for_wait(delayed_batches) -- an earlier call, whose reply was lost, may have let the record move to the log
+  return 0
+end
 redis.call('ZADD', delayed, string.format('%.0f', math.min(tonumber(due_ms), clock())), id .. unique_key)
 redis.call('HSET', delayed_batches, id, batch)
 announce_delayed(shares)

@@ -8,9 +8,14 @@
 -- KEYS     unique
 -- ARGV     id offset unique_key
 -- RETURNS  cancelled
+-- USES     allow_when_full write_for_wait
 
 local state, key_owner = unpack(redis.call('HMGET', unique, id, string.sub(unique_key, 2)))
-if state and string.match(state, '^cancelled') then return 1 end
+if state and string.match(state, '^cancelled') then
+  write_for_wait(unique) -- the member skips the record only when the replicas have its cancellation
+  return 1
+end
 if unique_key ~= '' and key_owner ~= id .. ' ' .. offset then return 0 end
+allow_when_full(unique) -- finished records leave Redis
 redis.call('HSET', unique, id, 'begun ' .. offset)
 return 0

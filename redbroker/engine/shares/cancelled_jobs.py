@@ -52,7 +52,7 @@ class CancelledJobs:
         topic, partition = share.topic_partition
         queue = share.group
         unique = headers.get(UNIQUE_HEADER)
-        if unique is not None and not await self._delayed.begin(topic.name, partition, offset, job_id, unique):
+        if unique is not None and not await self._delayed.begin(topic, partition, offset, job_id, unique):
             return True
         if RESULT_HEADER not in headers:
             return False

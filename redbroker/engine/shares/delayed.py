@@ -259,11 +259,17 @@ class Delayed:
         batch: bytes | None = await self._storage.call(key, "HGET", key, location.id)
         return count_reply(batch)
 
-    async def begin(self, topic: str, partition: int, offset: int, id: str, unique: str | None = None) -> bool:
-        """Record that a member begins to handle a record with a unique key. Return False if it was cancelled."""
-        key = _build_partition_keys(self._prefix, topic, partition).unique
+    async def begin(self, topic: Topic, partition: int, offset: int, id: str, unique: str | None = None) -> bool:
+        """Record that a member begins to handle a record with a unique key. Return False if it was cancelled.
+
+        Only in that case does it wait for replicas, as `Results.begin` does.
+        """
+        key = _build_partition_keys(self._prefix, topic.name, partition).unique
         unique_argument = "" if unique is None else f"={unique}"
-        is_cancelled = await self._calls.run("begin_unique", (key,), (id, offset, unique_argument))
+        args = id, offset, unique_argument
+        is_cancelled = await self._calls.run("begin_unique", (key,), args)
+        if is_cancelled:
+            is_cancelled = await self._write(topic, "begin_unique", (key,), args)
         return not is_cancelled
 
     async def count(self, topic: Topic, partition: int) -> int:

@@ -49,6 +49,8 @@ CHECK_S = 1.0
 CHECK_S_MAX = 5.0
 """When `wait` first asks whether a result can still come. The interval then doubles, up to the maximum."""
 RETRY_S = 0.2
+CANCELLED = 1
+"""The reply of begin_job.lua and change_job.lua for a job that was cancelled."""
 OTHER_QUEUE = -1
 """The reply of a script if the id is that of a job of another queue. Any producer can write it into a header."""
 OTHER_JOB = -2
@@ -234,12 +236,31 @@ class Results:
 
         Return False if the job was cancelled. Then `if_cancelled` is stored as its result, for `keep_ms`. Only a call
         with a `delivery` can return "copy", or use `only_if_open`, which can raise NotOpenError.
+
+        Only a cancelled job waits for replicas. The caller acknowledges it without running it, so if a failover lost
+        the cancellation, it would end without any outcome.
         """
-        args = attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled
+        # A cancellation must not expire while it waits for replicas, so `keep_ms` applies only after that.
+        args = attempt, lock_ms, UNFINISHED_MS, UNFINISHED_MS, if_cancelled
         reply = await self._change_for(delivery, job_id, queue, Change("begin_job", args, only_if_open=only_if_open))
+        if reply == CANCELLED:
+            await self._confirm_cancellation(job_id, queue, topic=queue if delivery is None else delivery.topic)
+            args = attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled
+            change = Change("begin_job", args, only_if_open=only_if_open)
+            reply = await self._change_for(delivery, job_id, queue, change)
         if reply == OTHER_JOB:
             return "copy"
         return not reply
+
+    async def _confirm_cancellation(self, job_id: str, queue: str, *, topic: str) -> None:
+        """Wait until as many copies have the cancellation of a job as acks=all requires in `topic`.
+
+        Raises REQUEST_TIMED_OUT, which is retriable, if too few have it, or if it is lost.
+        """
+        args = LOCK_UNCHANGED, 0, UNFINISHED_MS, 0  # this only writes the queue again, because WAIT covers only writes
+        reply = await self._change(job_id, queue, NO_DELIVERY, Change("change_job", args, topic))
+        if reply != CANCELLED:
+            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"Job {job_id}: Redis has lost its cancellation. Try again.")
 
     async def note(
         self,

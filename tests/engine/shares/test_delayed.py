@@ -21,6 +21,9 @@ from redbroker.engine.shares.schedules import Schedule
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.engine.shares.members import GROUP, SETTINGS, Member, a_record, collect, put
+from tests.support.clusters import a_master
+from tests.support.errors import error_of
+from tests.support.failures import configured, paused
 from tests.support.servers import Server
 from tests.support.waiting import at_best_within
 
@@ -185,12 +188,12 @@ async def test_a_record_in_the_log_can_be_cancelled_until_a_member_handles_it(en
         if when != "new":
             assert await ann.next() == [number]
         if when == "released":
-            assert await delayed.begin("jobs", 0, number, id)
+            assert await delayed.begin(topic, 0, number, id)
             assert not await cancel(), "a member handles it"
             await ann.say("release", number)
         assert await cancel()
         assert not await cancel()
-        assert not await delayed.begin("jobs", 0, number, id)
+        assert not await delayed.begin(topic, 0, number, id)
         if when != "acquired":
             assert await ann.next() == [number]
         await ann.say("accept", number)
@@ -273,6 +276,52 @@ async def test_a_repeated_call_writes_so_that_wait_covers_the_first_one(valkey: 
         assert await engine.delayed.count(topic, 0) == 0
 
 
+async def test_run_now_writes_so_that_wait_covers_a_first_call_whose_record_has_moved(valkey: Server) -> None:
+    async with Engine.open(Settings(storage_url=valkey.url, **SETTINGS)) as engine:
+        topic = await engine.topics.create("jobs", 1)
+        assert await add(engine, topic, 0, 3_600_000)
+        [record] = await engine.delayed.list_waiting(topic, 0, 1)
+        assert await engine.delayed.make_due_now(topic, 0, record)
+        assert await engine.log.append_due(topic, 0) == 1
+        changes_before = int(valkey.info("rdb_changes_since_last_save"))
+        assert not await engine.delayed.make_due_now(topic, 0, record)
+        assert int(valkey.info("rdb_changes_since_last_save")) > changes_before
+
+
+async def test_a_unique_record_begins_while_redis_is_full(valkey: Server) -> None:
+    async with Engine.open(Settings(storage_url=valkey.url, storage_retry_ms=0, **SETTINGS)) as engine:
+        topic = await engine.topics.create("jobs", 1)
+        record_id = new_id()
+        assert await add(engine, topic, 0, id=record_id, unique="a")
+        assert await Member(engine, topic).next() == [0]
+        with configured(valkey, "maxmemory", "1"):
+            assert await engine.delayed.begin(topic, 0, 0, record_id, "a")
+        assert await engine.delayed.cancel(topic, 0, GROUP, "a", id=new_id()) is None
+
+
+async def test_a_unique_record_is_skipped_only_when_the_replicas_have_its_cancellation() -> None:
+    with a_master() as (master, replica):
+        async with Engine.open(Settings(storage_url=master.url, replicas=1)) as engine:
+            topic = await engine.topics.create("jobs", 1)
+            cancelled_id = new_id()
+            other_id = new_id()
+            assert await add(engine, topic, 0, id=cancelled_id, unique="a")
+            assert await add(engine, topic, 1, id=other_id, unique="b")
+            assert await Member(engine, topic).next() == [0, 1]
+            timeout_ms = engine.shares.timeout_ms
+            engine.shares.timeout_ms = 100
+            with paused(replica):
+                cancel = engine.delayed.cancel(topic, 0, GROUP, "a", id=new_id())
+                assert await error_of(cancel) is ErrorCode.REQUEST_TIMED_OUT
+                changes_before = int(master.info("rdb_changes_since_last_save"))
+                begin = engine.delayed.begin(topic, 0, 0, cancelled_id, "a")
+                assert await error_of(begin) is ErrorCode.REQUEST_TIMED_OUT
+                assert int(master.info("rdb_changes_since_last_save")) > changes_before  # WAIT covers only writes
+                assert await engine.delayed.begin(topic, 0, 1, other_id, "b")
+            engine.shares.timeout_ms = timeout_ms
+            assert not await engine.delayed.begin(topic, 0, 0, cancelled_id, "a")
+
+
 async def test_an_id_with_another_unique_key_does_not_replace_a_record(engine: Engine, topic: Topic) -> None:
     id = new_id()
     for number, unique in enumerate(("a", "b", "")):
@@ -297,7 +346,7 @@ async def test_records_that_begin_together_share_a_call_and_only_the_cancelled_o
         cancelled = {0, 7, 8, 29}
         for number in cancelled:
             assert await cancel(number)
-        begins = [engine.delayed.begin("jobs", 0, number, id, f"key{number}") for number, id in enumerate(ids)]
+        begins = [engine.delayed.begin(topic, 0, number, id, f"key{number}") for number, id in enumerate(ids)]
         valkey.command("CONFIG", "RESETSTAT")
         assert await asyncio.gather(*begins) == [number not in cancelled for number in range(30)]
         stats = valkey.command("INFO", "commandstats")

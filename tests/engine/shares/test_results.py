@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+from functools import partial
+from typing import Any
 
 import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.shares.results import TTL_MS
+from redbroker.jobs.repeated import call_with_retries
 from redbroker.settings.config import Settings
 from tests.support.clusters import a_master
 from tests.support.errors import error_of
+from tests.support.failures import paused
 from tests.support.servers import Server
 from tests.support.signs import still_waits
 
@@ -54,6 +58,45 @@ async def test_what_a_failover_must_not_undo_waits_for_the_copies_of_its_queue()
             assert await results.cancel("j1", b"!", topic="quick")
             assert master.info("master_repl_offset") != before  # a repeated call writes, so WAIT covers it
             replica.cont()
+
+
+async def test_a_job_is_skipped_only_when_the_replicas_have_its_cancellation() -> None:
+    with a_master() as (master, replica):
+        async with Engine.open(Settings(storage_url=master.url, replicas=1)) as engine:
+            results = engine.results
+            begin = partial(results.begin, queue="safe", attempt=1, lock_ms=1_000, keep_ms=60_000, if_cancelled=b"!")
+            await results.register("j1", "safe", b"{}", 0, topic="safe")
+            timeout_ms = results._timeout_ms
+            results._timeout_ms = 100
+            with paused(replica):
+                assert await error_of(results.cancel("j1", b"!", topic="safe")) is ErrorCode.REQUEST_TIMED_OUT
+                assert await error_of(begin("j1")) is ErrorCode.REQUEST_TIMED_OUT
+                assert master.command("PTTL", "rb:{r:j1}:result") > TTL_MS  # the next try must still find it
+                assert await begin("j2") is True  # other jobs wait for no replica
+            results._timeout_ms = timeout_ms
+            assert await begin("j1") is False
+            assert replica.command("HGET", "rb:{r:j1}:result", "cancel") is not None
+            assert 0 < master.command("PTTL", "rb:{r:j1}:result") <= 60_000
+
+
+async def test_a_job_runs_if_its_cancellation_is_lost_before_the_replicas_have_it(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+        results = engine.results
+        await results.register("j1", "safe", b"{}", 0, topic="")
+        assert await results.cancel("j1", b"!")
+        write = results._write
+
+        async def write_and_lose_cancellation(*args: Any) -> Any:
+            reply = await write(*args)
+            valkey.command("HDEL", "rb:{r:j1}:result", "cancel", "value")
+            return reply
+
+        monkeypatch.setattr(results, "_write", write_and_lose_cancellation)
+        begin = partial(results.begin, "j1", "safe", 1, lock_ms=60_000, keep_ms=60_000, if_cancelled=b"!")
+        assert await call_with_retries(begin) is True
+        assert (await results.read("j1")).is_running
 
 
 async def test_a_late_attempt_that_fails_does_not_replace_a_success(engine: Engine) -> None:
