@@ -106,7 +106,7 @@ async def produce(stage: Stage) -> None:
 
 
 async def run_producer(stage: Stage) -> None:
-    async with Producer(f"kafka://{stage.bootstrap}") as producer:
+    async with Producer(f"kafka://{stage.bootstrap}", preload_topics=False) as producer:
         await producer.send("t", b"1")
 
 
@@ -375,7 +375,9 @@ THINGS = {
         {
             "produce": PRODUCE,
             "fetch": FETCH,
-            "producer": Row("open a producer with `kafka://`, and send a record", run_producer),
+            "producer": Row(
+                "open a producer with `kafka://` and `preload_topics=False`, and send a record", run_producer
+            ),
             "metadata": Row("metadata of one", metadata),
             "create": Row("create and delete one", create_and_delete),
             "join": JOIN,

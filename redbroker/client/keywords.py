@@ -185,6 +185,9 @@ class Sending(TypedDict, total=False):
     """The same as `delivery_timeout_ms`."""
     max_block_ms: int | Span
     """How long `send` waits while the buffer is full, and how long an unknown topic is looked up (at least 1 s)."""
+    preload_topics: bool
+    """With kafka://, read all topics and their configs at the start, so that `send_nowait` can raise at once for an
+    invalid record. False: read only the topics that are used, which is quicker if there are many."""
     request_timeout_ms: int | Span
     """How long one attempt waits for the replicas with acks=all."""
     retry_backoff_ms: int | Span

@@ -2,7 +2,7 @@
 
 Kafka's protocol has no notifications. So the topics that the process has asked for are read every
 `metadata_refresh_ms`, and after an error. The list of all others is read rarely, and only if the process has asked for
-it: a producer never does, so its cost does not depend on the number of topics.
+it. A producer with `preload_topics=False` never does, so its cost does not depend on the number of topics.
 """
 
 from __future__ import annotations

@@ -66,7 +66,7 @@ async def test_a_producer_requests_only_its_own_topics(valkey: Server, monkeypat
         await other.engine.topics.create("invoices", 1)
         redirect(monkeypatch, valkey, None)
         requested = record_requested_topics(monkeypatch)
-        async with Producer(valkey.url) as producer:
+        async with Producer(valkey.url, preload_topics=False) as producer:
             await producer.send("orders", b"first")
             await asyncio.sleep(LIST_INTERVAL_S + 10)
             await other.engine.topics.grow("orders", 2)
@@ -76,6 +76,16 @@ async def test_a_producer_requests_only_its_own_topics(valkey: Server, monkeypat
             sent = await producer.send("orders", b"to a new topic", partition=1)
     assert sent.offset == 0
     assert requested == {"orders"}
+
+
+@pytest.mark.virtual_time
+async def test_send_nowait_raises_for_an_invalid_first_record(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with Connection(valkey.url) as other:
+        await other.engine.topics.create("orders", 1)
+        redirect(monkeypatch, valkey, None)
+        async with Producer(valkey.url) as producer:
+            with pytest.raises(DeliveryError, match="MESSAGE_TOO_LARGE"):
+                producer.send_nowait("orders", b"x" * 2_000_000)
 
 
 @pytest.mark.virtual_time

@@ -65,6 +65,11 @@ class ProducerConfig(ClientConfig):
         description="How long `send` waits while the buffer is full, and how long an unknown topic is looked up (at"
         " least 1 s).",
     )
+    preload_topics: bool = Field(
+        True,
+        description="With kafka://, read all topics and their configs at the start, so that `send_nowait` can raise at"
+        " once for an invalid record. False: read only the topics that are used, which is quicker if there are many.",
+    )
     request_timeout_ms: int = Field(
         30_000, ge=1, description="How long one attempt waits for the replicas with acks=all."
     )

@@ -81,6 +81,8 @@ class Producer:
             if not self._shared:
                 await stack.enter_async_context(self._connection)
             engine = self._connection.engine
+            if self.config.preload_topics and not engine.topics.is_listed:
+                await engine.topics.catch_up(())
             self._engine = engine
             self._stack = stack.pop_all()
         self._state = ProducerState(engine, self.config, self._pool, self._connection.clock)
@@ -189,8 +191,8 @@ class Producer:
         Records of one partition are stored in the order of the calls. If the call itself raises, nothing is sent:
         `BufferFullError` (wait with `await producer.ready()`), `SerializationError`, and DeliveryError with
         MESSAGE_TOO_LARGE, INVALID_RECORD (no key on a compacted topic), INVALID_TIMESTAMP or
-        UNKNOWN_TOPIC_OR_PARTITION. While the topic is still looked up, the `Delivery` has these errors instead. With
-        `kafka://`, that is so for the first records of each topic, unless you have awaited `partitions_for`.
+        UNKNOWN_TOPIC_OR_PARTITION. While the topic is still looked up, the `Delivery` has these errors instead. That
+        is so for a new topic, and with `preload_topics=False` for the first records of each topic.
 
             deliveries = [producer.send_nowait("orders", line) for line in lines]
             await producer.flush()
