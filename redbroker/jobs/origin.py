@@ -13,11 +13,14 @@ REASONS = {
     "cancelled": "was cancelled.",
     "deleted": "has no result: it was deleted, by the retention of its topic or by a command.",
     "finished": (
-        "has ended, but has no result. Results are kept for an hour. Workers with Kafka's clients store none, and"
-        " `redbroker group seek` skips jobs. Redis may also have been full."
+        "has ended, but has no result. Results are kept for the duration in result=, by default for an hour. If this"
+        " was a duplicate, the earlier job with its unique key may have been sent without result=."
+        " Workers with Kafka's clients store none, and `redbroker group seek` skips jobs."
+        " Redis may also have been full."
     ),
     "unknown": (
-        "has no result, and does not wait any more: it was cancelled, deleted, or has ended more than an hour ago."
+        "has no result, and does not wait any more: it was cancelled, deleted, or its result has expired. If this was"
+        " a duplicate, the earlier job with its unique key may have been sent without result=."
         " Or Redis has lost it in a restart or failover: see `redbroker doctor`."
     ),
     "lost": "has no result: its topic was deleted, or Redis has lost its data.",

@@ -23,7 +23,7 @@ from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.processes.template import TemplateError
 from redbroker.app.jobs.attempt import Attempt, CanStop, RunningAttempts
 from redbroker.app.jobs.job import Job, TryAgain
-from redbroker.app.jobs.job_results import encode_error, encode_result, find_result_type
+from redbroker.app.jobs.job_results import encode_error, encode_result, find_result_type, find_unstored_reason
 from redbroker.app.jobs.reporter import NO_ERROR
 from redbroker.app.jobs.signature import Signature, UnknownCall
 from redbroker.app.jobs.worker import ONLY
@@ -239,7 +239,10 @@ class JobProcessor:
         if job.attempt > 1:
             self._reporter.note_error(job, NO_ERROR)  # delete the error of the previous attempt
         if attempt is not None:
-            await self._store_result(attempt, record, callee.encode_result(result))
+            encoded_result = callee.encode_result(result)
+            if unstored_reason := find_unstored_reason(encoded_result):
+                self._warn_of_unstored_result(callee, record, unstored_reason)
+            await self._store_result(attempt, record, encoded_result)
         self._counts.handled += 1
         job.finish()
 
@@ -266,6 +269,18 @@ class JobProcessor:
                 format_record_position(record.topic, record.partition, record.offset),
                 reason,
             )
+
+    def _warn_of_unstored_result(self, callee: Callee, record: ConsumerRecord, reason: str) -> None:
+        """Log that a function has returned a value that cannot be stored. Each function has its own rate limit."""
+        self._reminders.add(
+            ("unstored result", callee.name),
+            logging.WARNING,
+            "Queue %s: result() raises JobError for job %.100s of %s. %.2000s",
+            self._queue.name,
+            read_job_id(record),
+            callee.name or "its worker",
+            reason,
+        )
 
     def _decode(self, record: ConsumerRecord) -> tuple[Callee, Any]:
         """Return the function of a job, and its value or its arguments.

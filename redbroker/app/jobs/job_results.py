@@ -16,13 +16,24 @@ from redbroker.base.error_text import format_error
 from redbroker.client.serializers import JSON, make_serializer
 from redbroker.streams.values.serdes import Serde
 
-__all__ = ["JobError", "decode_result", "encode_error", "encode_result", "find_result_type", "has_succeeded"]
+__all__ = [
+    "JobError",
+    "decode_result",
+    "encode_error",
+    "encode_result",
+    "find_result_type",
+    "find_unstored_reason",
+    "has_succeeded",
+]
 
 VALUE_PREFIX = b"="
 ERROR_PREFIX = b"!"
 """The first byte of a stored result says whether a value in JSON or an error message follows."""
 BYTES_MAX = 1 << 20
 SUCCEEDED_BUT = "The job has succeeded, but"
+UNSTORED_PREFIX = ERROR_PREFIX + SUCCEEDED_BUT.encode()
+"""The beginning of the stored error of a function that has returned a value which cannot be stored."""
+JSON_ADVICE = "For bytes, return a string: base64.b64encode(data).decode(). For NaN or infinity, return None."
 UNTYPED = (type(None), Any, inspect.Signature.empty)
 
 
@@ -56,13 +67,22 @@ def encode_result(value: Any, result_type: Any) -> bytes:
     try:
         encoded = get_result_serializer(value.__class__ if result_type is Any else result_type).encode(value)
     except Exception as error:
-        return encode_error(f"{SUCCEEDED_BUT} its result cannot be stored: {error}")
+        reason = str(error).removesuffix(".")
+        return encode_error(f"{SUCCEEDED_BUT} its result cannot be stored: {reason}. {JSON_ADVICE}")
     assert encoded is not None
     if len(encoded) > BYTES_MAX:
         return encode_error(
             f"{SUCCEEDED_BUT} its result has {len(encoded):,} bytes, and at most {BYTES_MAX:,} are stored."
+            " Fix: store it elsewhere, such as in a file, and return its name."
         )
     return VALUE_PREFIX + encoded
+
+
+def find_unstored_reason(stored: bytes) -> str | None:
+    """Return the message if `encode_result` has returned an error instead of the value. Otherwise return None."""
+    if not stored.startswith(UNSTORED_PREFIX):
+        return None
+    return stored.removeprefix(ERROR_PREFIX).decode(errors="replace")
 
 
 def encode_error(error: BaseException | str) -> bytes:
@@ -75,8 +95,7 @@ def has_succeeded(stored: bytes) -> bool:
     """Return whether a stored result says that the function has returned, also if its value could not be stored."""
     if not stored.startswith(ERROR_PREFIX):
         return True
-    # If the function has returned a value that cannot be stored, the error message begins with `SUCCEEDED_BUT`.
-    return stored.startswith(ERROR_PREFIX + SUCCEEDED_BUT.encode())
+    return stored.startswith(UNSTORED_PREFIX)
 
 
 def decode_result(stored: bytes, result_type: Any) -> Any:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -11,6 +12,7 @@ from redbroker.app.sending.forwarded_ids import warn_of_forwarded_id
 from redbroker.app.sending.handler_call import CURRENT_CALL, OutboxSends
 from redbroker.app.topics.app_schemas import AppSchemas
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.folded_log import Reminders
 from redbroker.client.clock import Clock
 from redbroker.client.errors import BufferFullError, DeliveryError
 
@@ -25,6 +27,8 @@ if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord, Sent
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
+
+log = logging.getLogger(__name__)
 
 
 class RunningInstance(Protocol):
@@ -73,6 +77,8 @@ class Sender:
         self.to_bytes = to_bytes
         self.schemas = AppSchemas(config.max_block_ms / 1000)
         self.clock = Clock()
+        self.reminders = Reminders(log)
+        """Limits the warnings of all sent jobs of the app."""
         self.instance: RunningInstance | None = None
         """None while the app cannot send."""
 
