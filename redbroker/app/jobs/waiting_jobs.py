@@ -9,17 +9,20 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.jobs.checked_options import warn_of_worker_limits
 from redbroker.app.jobs.stores import find_state_master, get_queue_store, get_store_timeout_s
 from redbroker.app.sending.send_batches import SendBatches
+from redbroker.base.background import TaskSet
 from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.partitioning import choose_partition_for_key
-from redbroker.engine.shares.delayed import NewRecord, RecordLocation
+from redbroker.engine.log.log import gather_results
+from redbroker.engine.shares.delayed import NewRecord, RecordLocation, make_lookup_key
 from redbroker.engine.shares.deliveries import digest_value
 from redbroker.jobs.option_rules import SCHEDULES_MAX
 from redbroker.jobs.origin import Origin
@@ -75,6 +78,9 @@ class WaitingJobs:
         self._timeout_s = get_store_timeout_s(sender)
         self._new_jobs = SendBatches(self._store_jobs, self._timeout_s)
         self._registrations = SendBatches(self._store_states, self._timeout_s)
+        # By id, the origin and the digest of each unique job with `result=` whose send has not stored its state yet.
+        self._unregistered: dict[str, tuple[Origin, str]] = {}
+        self._late_registrations = TaskSet()
 
     async def add(
         self, record: EncodedRecord, due_ms: int, delay_ms: int, id: str, unique: str, origin: Origin | None
@@ -94,18 +100,56 @@ class WaitingJobs:
         findable = origin is not None
         job = NewJob(record.topic, record.key, new_record, findable, due_by_app_ms, partition, partition_count)
         # Each partition has batches of its own, so that a master that is down delays only its own jobs.
-        destination = record.topic, partition, partition_count, findable
+        # No option of a job belongs here: jobs with different destinations lose the order of sending.
+        destination = record.topic, partition, partition_count
+        digest = "" if origin is None else digest_value(record.value)
+        if origin is not None and unique:
+            self._unregistered[id] = origin, digest
         try:
             location = await self._new_jobs.send(destination, job, len(batch))
-        except KafkaError as error:
+            if location.id == id:
+                if origin is not None:
+                    await self.register(id, origin, location, digest=digest)
+            elif location.id in self._unregistered:
+                # The job that has the `unique` key is being sent, too. Its id must not be returned without a status.
+                first_origin, first_digest = self._unregistered[location.id]
+                await self.register(location.id, first_origin, location, digest=first_digest)
+        except asyncio.CancelledError:
+            if origin is not None and unique:
+                task = self._late_registrations.start(self._register_if_stored(job, origin, digest))
+                task.add_done_callback(lambda _: self._unregistered.pop(id, None))
+            raise
+        except Exception as error:
+            self._unregistered.pop(id, None)
+            if not isinstance(error, KafkaError):
+                raise
             failed_record = ProducerRecord(
                 record.topic, record.value, record.key, record.headers, partition=None, timestamp_ms=due_by_app_ms
             )
             raise DeliveryError(error.code, error.message, failed_record) from error
-        is_new = location.id == id  # otherwise, an earlier job has the same `unique` key
-        if origin is not None and is_new:
-            await self.register(id, origin, location, digest=digest_value(record.value))
+        self._unregistered.pop(id, None)
         return location
+
+    async def _register_if_stored(self, job: NewJob, origin: Origin, digest: str) -> None:
+        """Store the first state of a unique job whose send was cancelled, because duplicates get its id."""
+        await self._new_jobs.wait_for_batches()  # one of them may be storing the job
+        if not self._sender.is_running:
+            return
+        topic = self._sender.engine.topics.get(job.topic)
+        if topic is None:
+            return
+        location = RecordLocation(topic, UNIQUE_PARTITION, job.record.id, NO_OFFSET, job.record.unique)
+        find_job = partial(self.store.find, *location, is_known=True)
+        try:
+            reason_for_no_result = await call_with_retries(find_job, self._timeout_s)
+        except KafkaError as error:
+            queue = self._options.name
+            log.warning(
+                "Queue %s: job %s may be stored, but has no status until it begins: %s", queue, location.id, error
+            )
+            return
+        if not reason_for_no_result and self._sender.is_running:
+            await self.register(location.id, origin, location, digest=digest)
 
     async def _store_jobs(self, jobs: list[NewJob]) -> list[RecordLocation]:
         """Store jobs for which the same partition was chosen, and return where they are.
@@ -115,24 +159,36 @@ class WaitingJobs:
         topic = await self._sender.ensure_topic(jobs[0].topic)
         if topic.partitions == jobs[0].partition_count:
             return await self._store_in_partition(topic, jobs[0].partition, jobs)
-        locations = []
-        for job in jobs:
-            partition = choose_job_partition(job.record, job.key, topic.partitions)
-            locations += await self._store_in_partition(topic, partition, [job])
-        return locations
+        partitions = [choose_job_partition(job.record, job.key, topic.partitions) for job in jobs]
+        jobs_by_partition: dict[int, list[NewJob]] = {}
+        for partition, job in zip(partitions, jobs, strict=True):
+            jobs_by_partition.setdefault(partition, []).append(job)
+        # All calls begin at once. Otherwise the jobs of the next batch could overtake these.
+        results = await gather_results(
+            self._store_in_partition(topic, partition, its_jobs) for partition, its_jobs in jobs_by_partition.items()
+        )
+        locations_by_partition = {}
+        for partition, result in zip(jobs_by_partition, results, strict=True):
+            locations_by_partition[partition] = iter(value_or_raise(result))
+        return [next(locations_by_partition[partition]) for partition in partitions]
 
     async def _store_in_partition(self, topic: Topic, partition: int, jobs: list[NewJob]) -> list[RecordLocation]:
         """Store jobs with one call, watch their partition for losses, and return where they are."""
         written = await self._sender.engine.lost_writes.watch_epoch(topic, partition)
         records = [job.record for job in jobs]
-        findable = jobs[0].findable
         if len(records) == 1:  # all workers know this call
+            findable = jobs[0].findable
             id, due_ms, delay_ms, unique, batch = records[0]
             stored_ids = [await self.store.add(topic, partition, id, batch, due_ms, delay_ms, unique, findable)]
         else:
-            rows = [(id, due_ms, delay_ms, unique, len(batch)) for id, due_ms, delay_ms, unique, batch in records]
+            rows = []
+            for job in jobs:
+                id, due_ms, delay_ms, unique, batch = job.record
+                if job.findable and not unique:  # the argument `findable` would apply to all jobs of the call
+                    unique = make_lookup_key(id)
+                rows.append((id, due_ms, delay_ms, unique, len(batch)))
             batches = b"".join(record.batch for record in records)
-            stored_ids = await self.store.add_many(topic, partition, rows, batches, findable)
+            stored_ids = await self.store.add_many(topic, partition, rows, batches, findable=False)
         now_ms = self._sender.clock.now_ms()
         last_due_ms = max(job.due_by_app_ms for job in jobs)
         last_due_s = asyncio.get_running_loop().time() + (last_due_ms - now_ms) / 1000

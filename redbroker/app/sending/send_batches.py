@@ -78,6 +78,10 @@ class SendBatches(Generic[J, R]):
         batch.nbytes += nbytes
         return future
 
+    async def wait_for_batches(self) -> None:
+        """Wait until the batches that exist now have ended."""
+        await self._tasks.wait(self._timeout_s)
+
     async def _send_batch(self, key: Hashable, batch: Batch[J, R]) -> None:
         self._close(key, batch)
         await self._store_with_retries(batch.sends)

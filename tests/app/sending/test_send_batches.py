@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import Counter
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import pytest
 
 from redbroker import RedBroker
+from redbroker.app.jobs.waiting_jobs import NewJob, WaitingJobs
 from redbroker.app.sending.send_batches import BATCH_BYTES_MAX, SendBatches
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.requests.queue_permissions import CALL_PERMISSIONS
@@ -120,9 +122,16 @@ async def check_drawn_sends(url: str) -> None:
         unique = draw.choice([None, f"u{key_number}"])
         delay = draw.choice([None, 0.001])
         all_options.append({"unique": unique, "delay": delay, "result": key_number % 2 == 0})
+
+    async def send(number: int, options: dict[str, Any]) -> Any:
+        job = await echo.options(**options).send(number)
+        if options["result"]:
+            assert await job.status() is not None  # at once, also for a duplicate
+        return job
+
     async with app.sending():
         await echo.options(unique="first").send(-1)
-        jobs = await asyncio.gather(*(echo.options(**options).send(n) for n, options in enumerate(all_options)))
+        jobs = await asyncio.gather(*(send(number, options) for number, options in enumerate(all_options)))
         first_by_key: dict[object, int] = {}
         for number, (job, options) in enumerate(zip(jobs, all_options, strict=True)):
             first = first_by_key.setdefault(options["unique"] or number, number)
@@ -144,9 +153,9 @@ def lose_replies(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     method = getattr(RedisStore, name)
     losses_left = 4
 
-    async def call(*args: Any) -> Any:
+    async def call(*args: Any, **kwargs: Any) -> Any:
         nonlocal losses_left
-        result = await method(*args)
+        result = await method(*args, **kwargs)
         if losses_left and (result is None or len(result) > 1):
             losses_left -= 1
             raise KafkaError(ErrorCode.NETWORK_EXCEPTION, "The reply is lost.")
@@ -167,6 +176,96 @@ async def test_jobs_that_are_sent_at_once_run_as_if_each_were_sent_alone(
         elif path == "lost replies":
             lose_replies(monkeypatch, name)
     await check_drawn_sends(valkey.url)
+
+
+@pytest.mark.parametrize("path", ["redis", "worker", "changed partitions"])
+async def test_jobs_with_one_due_time_keep_their_order(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    if path == "worker":
+        redirect(monkeypatch, valkey, kafka=None)
+    elif path == "changed partitions":
+        store_jobs = WaitingJobs._store_jobs
+
+        async def store_outdated_jobs(waiting_jobs: WaitingJobs, jobs: list[NewJob]) -> Any:
+            return await store_jobs(waiting_jobs, [job._replace(partition_count=0) for job in jobs])
+
+        monkeypatch.setattr(WaitingJobs, "_store_jobs", store_outdated_jobs)
+    app = RedBroker(valkey.url)
+    queue = app.queue("numbers", value=int, partitions=1)
+    draw = random.Random(1)
+    numbers = list(range(JOBS_PER_CALL_MAX + 20))
+    ran = list[int]()
+
+    @queue.worker(concurrency=1)
+    async def run(number: int) -> None:
+        ran.append(number)
+
+    due = datetime.now(UTC) + timedelta(seconds=1)
+    async with app.sending():
+        await queue.send(-1, delay="1h")
+        all_options: list[dict[str, Any]] = [
+            {"result": draw.choice([False, True]), "unique": draw.choice([None, f"u{number}"])} for number in numbers
+        ]
+        await asyncio.gather(*(queue.send(number, at=due, **all_options[number]) for number in numbers))
+    async with app:
+        await until(lambda: len(ran) == len(numbers), 30)
+    assert ran == numbers
+
+
+@pytest.mark.parametrize("has_duplicate", [False, True])
+@pytest.mark.parametrize("call", ["add_many", "register"])
+async def test_a_unique_job_has_its_status_although_its_sender_is_cancelled(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, call: str, has_duplicate: bool
+) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("numbers", partitions=1)
+
+    @queue.function(result=True)
+    async def first() -> None: ...
+
+    @queue.function(result=True)
+    async def second() -> None: ...
+
+    method = getattr(RedisStore, call)
+
+    async def cancel_sender(*args: Any, **kwargs: Any) -> Any:
+        monkeypatch.setattr(RedisStore, call, method)
+        result = await method(*args, **kwargs) if call == "add_many" else None
+        sending.cancel()
+        await asyncio.sleep(0)
+        return result
+
+    async with app.sending():
+        engine: Any = app.connection.engine
+        await first.options(unique="earlier", delay=60).send()  # after it, a sender makes its own calls
+        monkeypatch.setattr(RedisStore, call, cancel_sender)
+        sending = asyncio.create_task(first.options(unique="key", delay=60).send())
+        await asyncio.wait([sending])
+        assert sending.cancelled()
+        if has_duplicate:
+            duplicate = await second.options(unique="key").send()
+            job = app.job(duplicate.id)
+        else:
+            job = app.job(await engine.delayed.find_id_by_unique_key(engine.topics.get("numbers"), 0, "key"))
+            await queue._waiting_jobs._late_registrations.wait()
+        status = await job.status()
+        assert status is not None
+        assert (status.function, status.state) == ("first", "delayed")
+        assert await job.cancel()
+
+
+async def test_a_send_that_is_cancelled_before_its_call_leaves_no_status(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("numbers", value=int, partitions=1)
+    async with app.sending():
+        sending = asyncio.create_task(queue.send(1, unique="key", result=True))
+        await asyncio.sleep(0)
+        [job_id] = queue._waiting_jobs._unregistered
+        sending.cancel()
+        await until(lambda: not queue._waiting_jobs._unregistered)
+        assert await app.job(job_id).status() is None
+        assert (await queue.send(1, unique="key")).is_new
 
 
 async def test_jobs_that_are_sent_at_once_run_on_a_cluster(cluster: Cluster) -> None:
