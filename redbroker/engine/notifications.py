@@ -328,6 +328,7 @@ class Notifications:
         channel = self._channels.get(name)
         if channel is None:
             channel = Channel(name)
+            channel.idle_since_s = self._loop.time()  # otherwise it could end before its first wait
             self._channels[name] = channel
             self._subscribe(channel)
         return channel
