@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import value_or_raise
 from redbroker.engine.log.log import Read, gather_results
-from redbroker.engine.shares.delayed import NewRecord, RecordLocation, new_id
+from redbroker.engine.shares.delayed import NewRecord, RecordLocation, make_lookup_key, new_id
 from redbroker.engine.shares.parking import park_jobs, wake_parked
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.results import second_id
@@ -87,15 +87,15 @@ class RedisStore:
         job keeps its unique key until it is acknowledged. But if its result is stored already, the new job takes the
         key over.
         """
-        [stored_id] = await self.add_many(topic, number, [(id, due_ms, delay_ms, unique, len(data))], data, findable)
+        if findable and not unique:
+            unique = make_lookup_key(id)
+        [stored_id] = await self.add_many(topic, number, [(id, due_ms, delay_ms, unique, len(data))], data)
         return stored_id
 
-    async def add_many(
-        self, topic: Topic, number: int, jobs: list[WaitingJob], data: bytes, findable: bool
-    ) -> list[str]:
+    async def add_many(self, topic: Topic, number: int, jobs: list[WaitingJob], data: bytes) -> list[str]:
         """Store jobs as calls of `add` would, and return their results. `data` has their batches, one after another."""
         records = split_waiting_jobs(jobs, data)
-        stored_ids = await self._delayed.add_many(topic, number, self._queue, records, findable=findable)
+        stored_ids = await self._delayed.add_many(topic, number, self._queue, records)
         duplicate_indexes = [index for index, record in enumerate(records) if record.id != stored_ids[index]]
         if duplicate_indexes:
             results = await gather_results(
@@ -113,9 +113,7 @@ class RedisStore:
                 # Complete the other job's cancellation first, because that needs the unique key to find the job.
                 keep_ms = Origin.from_state(other_job).keep_ms
                 await self.cancel(topic, number, stored_id, offset=NO_OFFSET, unique=record.unique, keep_ms=keep_ms)
-            [stored_id] = await self._delayed.add_many(
-                topic, number, self._queue, [record], findable=True, ended=stored_id
-            )
+            [stored_id] = await self._delayed.add_many(topic, number, self._queue, [record], ended=stored_id)
             other_job = await self._load_other_job(record.id, stored_id)
         if self._changes.belongs_to_queue(other_job):
             return stored_id

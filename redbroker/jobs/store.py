@@ -110,11 +110,11 @@ class Calls(Protocol):
         number: int,
         jobs: Annotated[list[WaitingJob], Field(min_length=1, max_length=JOBS_PER_CALL_MAX)],
         data: bytes,
-        findable: bool,
     ) -> list[str]:
         """Store jobs as calls of `add` would, and return their results. `data` has their batches, one after another.
 
-        If one of the jobs is invalid, none is stored.
+        If one of the jobs is invalid, none is stored. To be findable without a unique key, a job has the key of
+        `make_lookup_key`.
         """
 
     async def register(

@@ -184,11 +184,11 @@ class WaitingJobs:
             rows = []
             for job in jobs:
                 id, due_ms, delay_ms, unique, batch = job.record
-                if job.findable and not unique:  # the argument `findable` would apply to all jobs of the call
+                if job.findable and not unique:
                     unique = make_lookup_key(id)
                 rows.append((id, due_ms, delay_ms, unique, len(batch)))
             batches = b"".join(record.batch for record in records)
-            stored_ids = await self.store.add_many(topic, partition, rows, batches, findable=False)
+            stored_ids = await self.store.add_many(topic, partition, rows, batches)
         now_ms = self._sender.clock.now_ms()
         last_due_ms = max(job.due_by_app_ms for job in jobs)
         last_due_s = asyncio.get_running_loop().time() + (last_due_ms - now_ms) / 1000

@@ -178,18 +178,18 @@ class Delayed:
 
         With `findable`, `find` can look the record up by its id even if it has no `unique` key.
         """
+        if findable and not unique:
+            unique = make_lookup_key(id)
         record = NewRecord(id, due_ms, delay_ms, unique, batch)
-        [stored_id] = await self.add_many(topic, partition, group, [record], findable=findable, ended=ended)
+        [stored_id] = await self.add_many(topic, partition, group, [record], ended=ended)
         return stored_id
 
     async def add_many(
-        self, topic: Topic, partition: int, group: str, records: Sequence[NewRecord], *, findable: bool, ended: str = ""
+        self, topic: Topic, partition: int, group: str, records: Sequence[NewRecord], *, ended: str = ""
     ) -> list[str]:
         """Store records as calls of `add` in this order would, and return their results. One script stores them all."""
         args: list[Argument] = [topic.hex, group, ended]
         for id, due_ms, delay_ms, unique, batch in records:
-            if findable and not unique:
-                unique = make_lookup_key(id)
             unique_key = unique.encode()
             if len(unique_key) > UNIQUE_KEY_BYTES_MAX:
                 raise KafkaError(ErrorCode.INVALID_REQUEST, f"A unique key has more than {UNIQUE_KEY_BYTES_MAX} bytes.")

@@ -422,7 +422,7 @@ async def test_many_records_are_stored_as_one_after_another(engine: Engine, topi
             expected_ids.append(id_by_key.setdefault(record.unique or record.id, record.id))
             if expected_ids[-1] == record.id and number not in stored_numbers:
                 stored_numbers.append(number)
-        assert await engine.delayed.add_many(topic, 0, GROUP, batch, findable=False) == expected_ids
+        assert await engine.delayed.add_many(topic, 0, GROUP, batch) == expected_ids
     delivered = await collect([Member(engine, topic)], len(stored_numbers))
     assert [value for value, _ in delivered] == stored_numbers
 
@@ -435,7 +435,7 @@ async def test_a_duplicate_does_not_let_new_records_into_a_full_redis(valkey: Se
         valkey.command("CONFIG", "SET", "maxmemory", "1")
         try:
             with pytest.raises(KafkaError):
-                await engine.delayed.add_many(topic, 0, GROUP, records, findable=False)
+                await engine.delayed.add_many(topic, 0, GROUP, records)
         finally:
             valkey.command("CONFIG", "SET", "maxmemory", "0")
         assert await engine.delayed.count(topic, 0) == 1
@@ -445,7 +445,7 @@ async def test_batches_delete_the_unique_keys_of_finished_records(engine: Engine
     ann = Member(engine, topic)
     for first in range(0, 500, 50):
         records = [NewRecord(new_id(), 1, 0, f"u{number}", a_record(number)) for number in range(first, first + 50)]
-        await engine.delayed.add_many(topic, 0, GROUP, records, findable=False)
+        await engine.delayed.add_many(topic, 0, GROUP, records)
         await collect([ann], 50)
     key = PartitionKeys(engine.settings.key_prefix, TopicPartition("jobs", 0)).unique
     assert await engine.storage.call(key, "HLEN", key) < 150
