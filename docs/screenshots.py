@@ -84,7 +84,7 @@ def picture_of_a_trace(browser: Any) -> None:
 
 def main() -> None:
     """Run a broker and the shop, and save a picture of each page."""
-    program = shutil.which("chromium")
+    program = shutil.which("chromium") or shutil.which("chromium-headless-shell")
     if program is None:
         print("no new pictures: Chromium is not installed")
         return
