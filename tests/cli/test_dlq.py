@@ -176,6 +176,16 @@ def test_a_letter_is_resent_with_a_corrected_value(bury: Any, tmp_path: Path) ->
     assert "too much for a record" in failure(2, "dlq", "resend", "dead", "0:0", "--value", "/dev/zero", "--yes")
 
 
+def test_a_value_that_was_corrected_for_one_group_stays_a_correction(storage: Server, tmp_path: Path) -> None:
+    origin = "orders/1/99/1700000000000"
+    (file := tmp_path / "value").write_text("corrected\n")
+    headers = ["-H", "redbroker-attempt=1", "-H", f"redbroker-origin={origin}", "-H", f"rb-corrected-from={origin}"]
+    command("produce", "dead", *headers, "--file", str(file))
+    assert command("dlq", "resend", "dead", "--all", "--yes").code == 0
+    [record] = [orjson.loads(line) for line in command("consume", "orders", "--format", "json").lines]
+    assert record["headers"] == [["rb-corrected-from", origin]]
+
+
 def test_a_letter_that_a_client_sent_to_its_topic_again_is_no_letter(bury: Any) -> None:
     headers = ("-H", "redbroker-attempt=3", "-H", "redbroker-origin=orders/1/99/1700000000000")
     bury(1)

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.app.retries import format_origin
 from redbroker.base.background import await_shielded
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.resent_header import build_corrected_headers, build_resent_headers
+from redbroker.base.resent_header import CORRECTED_HEADER, build_corrected_headers, build_resent_headers
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
 from redbroker.base.types import split_into_chunks
 from redbroker.base.units import format_count
@@ -311,7 +311,10 @@ def _build_copy(dead_letter: DeadLetter, corrected: bytes | None) -> Record:
     if corrected is not None and corrected != record.value:
         headers = build_corrected_headers(record, history.topic, origin)
         return record._replace(value=corrected, headers=headers)
-    if dict(record.headers).get(RESUME_HEADERS[0]):
+    stored_headers = dict(record.headers)
+    # A value that was corrected for one group has the origin of the wrong one. It stays a correction of that.
+    is_correction = stored_headers.get(CORRECTED_HEADER) == origin
+    if is_correction or stored_headers.get(RESUME_HEADERS[0]):
         return record
     headers = build_resent_headers(record, history.topic, origin)
     return record._replace(headers=headers)

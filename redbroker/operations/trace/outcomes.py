@@ -21,7 +21,8 @@ if TYPE_CHECKING:
     from redbroker.operations.trace.lines import RecordPosition, Repair
 
 NO_DEAD_LETTERS = "It has ended, but may have failed: the group keeps no dead letters."
-NO_PROGRESS = "It has a retry, but the group is deleted, or you may not read the topic of the original."
+NO_PROGRESS = "It has a retry, but the group is deleted or renamed, or you may not read the topic of the original."
+UNFINISHED_RENAME = "Its retry still waits under the old name of this group. Fix: repeat `redbroker group rename`."
 NO_GROUP = "The group no longer exists."
 SKIPPED_BY_RENAME = "The group began after this record, with the offsets of a rename that has ended."
 AFTER_REPAIR = "It had failed, and was sent again."

@@ -14,7 +14,12 @@ from redbroker.operations.trace.copies import classify_record
 from redbroker.operations.trace.delayed_jobs import find_delayed_copies
 from redbroker.operations.trace.evidence import NO_MEMBERS, Evidence, load_evidence
 from redbroker.operations.trace.lines import Line, Timeline
-from redbroker.operations.trace.outcomes import GroupProgress, decide_outcome, decide_without_progress
+from redbroker.operations.trace.outcomes import (
+    UNFINISHED_RENAME,
+    GroupProgress,
+    decide_outcome,
+    decide_without_progress,
+)
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -102,6 +107,10 @@ def _build_line(copies: Sequence[Copy], evidence: Evidence, sees_group: Callable
     if not any(copy.kind in ("original", "resent") for copy in copies):
         # The original may be deleted, or be another record than the copies say. So they speak only for their groups.
         groups = {copy.group: groups[copy.group] for copy in copies if copy.group in groups}
+    retrying_groups = {copy.group for copy in copies if copy.kind == "retry"}
+    for progress in groups.values():
+        if any(predecessor.group in retrying_groups for predecessor in progress.predecessors):
+            progress.doubt = UNFINISHED_RENAME
     outcomes = [decide_outcome(progress, copies, evidence.letter_states) for progress in groups.values()]
     failed_groups = {copy.group for copy in copies if copy.kind in ("retry", "dead letter")}
     for group in filter(sees_group, (failed_groups & evidence.visible_groups) - groups.keys()):

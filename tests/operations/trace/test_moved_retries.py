@@ -93,3 +93,13 @@ async def test_a_finished_repair_stays_done_after_renames_but_a_lost_one_is_not(
         assert await shop.load_states("milk") == {new: "waiting"}
     await shop.cluster.engine.topics.delete("orders.third.retry-0")
     assert await shop.load_states("milk") == {"third": "resent"}
+
+
+async def test_a_retry_that_an_interrupted_rename_has_left_is_not_done(shop: Shop) -> None:
+    await shop.serve("old", "tea", error=ValueError)
+    plan = await plan_rename(shop.cluster, "old", "new")
+    await rename_group(shop.cluster, plan._replace(moves=[]), create_sender=None)
+    assert await shop.load_states("tea") == {"new": "unknown", "old": "unknown"}
+    assert "repeat `redbroker group rename`" in (await trace(shop.cluster, "tea")).lines[0].outcomes[0].detail
+    await shop.rename("old", "new")
+    assert await shop.load_states("tea") == {"new": "retrying"}

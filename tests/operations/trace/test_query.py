@@ -91,7 +91,7 @@ def test_a_value_has_it_as_a_word_or_as_a_string_of_a_schema() -> None:
 def test_only_the_headers_with_bookkeeping_are_left_out() -> None:
     assert locate("7", rb_request_id=b"7") == "header rb-request-id"
     assert locate("7", __correlation=b"7") == "header __correlation"
-    for name in ("rb-now", "rb-resent-from", "__dlq.errors.offset", "__connect.errors.offset"):
+    for name in ("rb-now", "rb-resent-from", "rb-corrected-from", "__dlq.errors.offset", "__connect.errors.offset"):
         assert locate("7", **{name: b"7"}) is None
 
 
