@@ -17,7 +17,14 @@ from redbroker.operations.trace.copies import classify_record
 from redbroker.operations.trace.copy_reader import CopyReader
 from redbroker.operations.trace.evidence import Evidence, load_evidence
 from redbroker.operations.trace.lines import Outcome, RecordPosition
-from redbroker.operations.trace.outcomes import HANDLED_AGAIN, MAYBE_HANDLED_AGAIN, NOT_COMMITTED, WAITS_AGAIN
+from redbroker.operations.trace.outcomes import (
+    HANDLED_AGAIN,
+    MAYBE_HANDLED_AGAIN,
+    MAYBE_HANDLED_COPY,
+    MAYBE_RERUN,
+    NOT_COMMITTED,
+    WAITS_AGAIN,
+)
 from redbroker.operations.trace.timeline import build_lines
 
 if TYPE_CHECKING:
@@ -204,7 +211,7 @@ def _add_repetitions(
             findings.repeats.append(f"The group {letter.group} has handled {origin} since it became {letter.position}.")
         elif outcome.detail == WAITS_AGAIN:
             findings.repeats.append(f"The group {letter.group} has not finished {origin}, so it would handle it twice.")
-        elif outcome.detail in (NOT_COMMITTED, MAYBE_HANDLED_AGAIN):
+        elif outcome.detail in (NOT_COMMITTED, MAYBE_HANDLED_AGAIN, MAYBE_HANDLED_COPY, MAYBE_RERUN):
             positions_by_doubt[outcome.detail].append(letter.position)
     for doubt, positions in positions_by_doubt.items():
         names = ", ".join(map(str, positions))

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.job_results import encode_error, has_succeeded
 from redbroker.app.retries import BEHIND_HEADER
+from redbroker.base.resent_header import read_original_position
 from redbroker.operations.trace.lines import Outcome
 
 if TYPE_CHECKING:
@@ -26,6 +27,12 @@ UNFINISHED_RENAME = "Its retry still waits under the old name of this group. Fix
 NO_GROUP = "The group no longer exists."
 SKIPPED_BY_RENAME = "The group began after this record, with the offsets of a rename that has ended."
 AFTER_REPAIR = "It had failed, and was sent again."
+PROBABLY_REPAIRED = (
+    "It had failed, and was sent again. That copy was not found, but the group has finished and deleted such copies."
+    " If it went to all groups with a corrected value, trace that value, too."
+)
+MAYBE_RERUN = "The group may have run it again since: finished reruns are deleted, and it has had some."
+MAYBE_HANDLED_COPY = "The group has also finished a resent copy of it, which may have succeeded."
 HANDLED_AGAIN = "The group has handled it again since, but this dead letter is still open."
 WAITS_AGAIN = "The record also waits: the group has not passed it, and handles it again when it continues."
 NOT_COMMITTED = (
@@ -157,6 +164,12 @@ def _has_repair_after(letter: Copy, deliveries: Sequence[Copy]) -> bool:
     return any(copy.is_repair and copy.record.timestamp > letter.record.timestamp for copy in deliveries)
 
 
+def _has_later_resent_copy(letter: Copy, deliveries: Sequence[Copy]) -> bool:
+    """Return whether a dead letter is of the original record, although that has also been resent to its topic."""
+    is_of_original = read_original_position(letter.record, letter.original.position.topic) is None
+    return is_of_original and any(copy.kind == "resent" for copy in deliveries)
+
+
 def _is_moved_away(progress: GroupProgress, own_copies: Sequence[Copy]) -> bool:
     """Return whether a rename has taken a retry from the group, and no copy has reached the group since.
 
@@ -186,6 +199,8 @@ def _explain_repetition(progress: GroupProgress, letter: Copy, deliveries: Seque
         return WAITS_AGAIN if progress.idle_reason else NOT_COMMITTED
     if BEHIND_HEADER in dict(letter.record.headers):
         return MAYBE_HANDLED_AGAIN
+    if _has_later_resent_copy(letter, deliveries):
+        return MAYBE_HANDLED_COPY
     return ""
 
 
@@ -216,12 +231,13 @@ def _describe_closed(
         outcome = _describe_finished(progress, deliveries)
         return replace(outcome, detail=AFTER_REPAIR) if outcome.state == "done" else outcome
     if letter_state == "dismissed":
-        return Outcome(progress.group, "dismissed", letter.attempts, letter.error)
+        detail = MAYBE_RERUN if _has_deleted_repair(progress, letter) else ""
+        return Outcome(progress.group, "dismissed", letter.attempts, letter.error, detail=detail)
     if progress.correction and progress.correction.record.timestamp >= letter.record.timestamp:
         detail = f"It was resent with a corrected value, as {progress.correction.position}."
         return Outcome(progress.group, "resent", letter.attempts, letter.error, detail=detail)
     if _has_deleted_repair(progress, letter):
-        return Outcome(progress.group, "done", detail=AFTER_REPAIR)
+        return Outcome(progress.group, "done", detail=PROBABLY_REPAIRED)
     return Outcome(progress.group, "resent", letter.attempts, letter.error)
 
 

@@ -10,11 +10,12 @@ import pytest
 
 from redbroker import Connection, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
+from redbroker.engine.log.dead_letter_marks import store_marks
 from redbroker.operations.dead_letters.resending import Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.renaming.moving import rename_group
 from redbroker.operations.renaming.plan import plan_rename
-from redbroker.operations.trace.outcomes import MOVED_RETRY
+from redbroker.operations.trace.outcomes import MAYBE_RERUN, MOVED_RETRY, PROBABLY_REPAIRED
 from tests.operations.trace.test_timeline import list_states
 from tests.operations.trace.tracing import trace
 from tests.support.servers import Server
@@ -103,3 +104,14 @@ async def test_a_retry_that_an_interrupted_rename_has_left_is_not_done(shop: Sho
     assert "repeat `redbroker group rename`" in (await trace(shop.cluster, "tea")).lines[0].outcomes[0].detail
     await shop.rename("old", "new")
     assert await shop.load_states("tea") == {"new": "retrying"}
+
+
+async def test_a_state_that_rests_on_deleted_repairs_says_so(shop: Shop) -> None:
+    await shop.serve("first", "tea", "milk", error=KeyError)
+    await shop.repair(0)
+    await shop.serve("first", seconds=120)
+    engine = shop.cluster.engine
+    await store_marks(engine.storage, engine.log, shop.cluster.get_topics()["orders.dlq"], [(0, 1)], "dismissed")
+    for order, state, detail in [("tea", "done", PROBABLY_REPAIRED), ("milk", "dismissed", MAYBE_RERUN)]:
+        [outcome] = (await trace(shop.cluster, order)).lines[0].outcomes
+        assert (outcome.state, outcome.detail) == (state, detail)
