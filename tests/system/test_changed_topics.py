@@ -39,6 +39,7 @@ async def test_a_transaction_creates_a_deleted_topic_as_declared(url: str) -> No
 
     deleted = asyncio.Event()
     async with app, Admin(url) as admin:
+        await asyncio.sleep(SPREAD_S + 1)  # a client of several brokers does not believe that a new topic is gone
         await orders.send("tea")
         await deleted.wait()
         await until(lambda: app.connection.engine.topics.get("results"))

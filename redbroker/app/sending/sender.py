@@ -11,6 +11,7 @@ from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
 from redbroker.app.sending.forwarded_ids import warn_of_forwarded_id
 from redbroker.app.sending.handler_call import CURRENT_CALL, OutboxSends
 from redbroker.app.topics.app_schemas import AppSchemas
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import Reminders
 from redbroker.client.clock import Clock
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
 
-log = logging.getLogger(__name__)
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.queue"))
 
 
 class RunningInstance(Protocol):
