@@ -43,6 +43,7 @@ async def test_a_transaction_creates_a_deleted_topic_as_declared(url: str) -> No
         await orders.send("tea")
         await deleted.wait()
         await until(lambda: app.connection.engine.topics.get("results"))
+        await asyncio.sleep(SPREAD_S)  # until all brokers know of it
         assert (await admin.list_topics())["results"] == 7
         assert (await admin.configs("results"))["cleanup.policy"] == "compact"
 
