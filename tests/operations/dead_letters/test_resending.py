@@ -120,7 +120,7 @@ async def read_open(cluster: OverRedis, dlq: str) -> list[DeadLetter]:
     closed = await load_closed_offsets(cluster, topic)
     span = await resolve_span(cluster, topic, positions=())
     dead_letters = [dead_letter async for dead_letter in read_dead_letters(cluster, topic, span)]
-    return [each for each in dead_letters if each.record.offset not in closed[each.partition]]
+    return [letter for letter in dead_letters if letter.record.offset not in closed[letter.partition]]
 
 
 def to_failure(dead_letter: DeadLetter) -> Failure:
@@ -133,8 +133,8 @@ async def resend_some(app: RedBroker, cluster: OverRedis, model: Model, dlq: str
     chosen = await read_open(cluster, dlq)
     positions: frozenset[tuple[int, int]] = frozenset()
     if chosen and draw.random() < 0.5:
-        chosen = [each for each in chosen if draw.random() < 0.5] or chosen[:1]
-        positions = frozenset((each.partition, each.record.offset) for each in chosen)
+        chosen = [letter for letter in chosen if draw.random() < 0.5] or chosen[:1]
+        positions = frozenset((letter.partition, letter.record.offset) for letter in chosen)
     only_failed_group = draw.random() < 0.6
     selection = Selection(positions, again=bool(positions), only_failed_group=only_failed_group)
     topic = cluster.get_topics()[dlq]
