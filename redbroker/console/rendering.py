@@ -60,6 +60,12 @@ def mark_line_breaks(name: str) -> Markup:
     return Markup("<wbr>").join(words)
 
 
+def mark_field_breaks(value: str) -> Markup:
+    """Escape a value, and let the browser break it after `,` and `":`. Compact JSON has no spaces to break at."""
+    parts = re.split(r'(?<=,)|(?<=":)', value)
+    return Markup("<wbr>").join(parts)
+
+
 TEMPLATES.globals["static"] = build_static_url
 TEMPLATES.globals["Permission"] = Permission
 TEMPLATES.globals["summarize_topic"] = summarize_topic
@@ -70,6 +76,7 @@ TEMPLATES.filters.update(
     number=format_number,
     clock=format_time,
     breakable=mark_line_breaks,
+    breakable_value=mark_field_breaks,
     describe_differences=describe_differences,
     describe_waits=describe_waits,
 )

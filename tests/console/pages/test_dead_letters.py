@@ -365,3 +365,35 @@ def test_a_resend_to_all_groups_warns_if_the_handler_has_read_another_topic(site
     assert "have failed in another topic" in site.text("/dead-letters/alerter.dlq/resend")
     assert "does not reach the handler that has failed" in site.text("/dead-letters/alerter.dlq/0/0")
     assert "have failed in another topic" not in site.text("/dead-letters/orders.dlq/resend")
+
+
+FIND_BROKEN_WORDS = """cells => cells.flatMap((cell) => [...cell.childNodes].flatMap((node) =>
+  [...node.textContent.matchAll(/[A-Za-z]+/g)].map(({ 0: word, index }) => {
+    const range = new Range();
+    range.setStart(node, index);
+    range.setEnd(node, index + word.length);
+    return range.getClientRects().length > 1 ? [word] : [];
+  }).flat()))"""
+
+
+@pytest.mark.parametrize("width", [390, 900, 1180])
+def test_the_list_breaks_no_line_within_a_word(site: Site, tab: Any, width: int) -> None:
+    value = '{"number":6691,"customer":"Grace","articles":{"tea":4,"coffee":1,"kettle":3},"country":"Netherlands"}'
+    headers = {
+        "redbroker-attempt": "3",
+        "redbroker-group": "billing",
+        "redbroker-origin": "orders/0/7/1700000000000",
+        "redbroker-cause": "DeserializationError: There is no tax rate.",
+    }
+
+    async def send_dead_letter(connection: Connection) -> None:
+        await fill(connection, count=0)
+        async with Producer(connection) as producer:
+            await producer.send("orders.dlq", value.encode(), key=b"Grace", headers=headers)
+
+    site.run(send_dead_letter)
+    tab.set_viewport_size({"width": width, "height": 800})
+    tab.goto("/dead-letters/orders.dlq")
+    cells = tab.locator("#dead-letters td.data")
+    assert cells.last.inner_text() == value
+    assert cells.evaluate_all(FIND_BROKEN_WORDS) == []
