@@ -145,7 +145,8 @@ async def _find_partitions_of_group(cluster: Cluster, name: str) -> tuple[dict[s
     partitions in which no job has run yet are added.
     """
     offsets = await load_offsets(cluster, name)
-    retry_topics = select_retry_topics(cluster, name, {topic for topic, _ in offsets})
+    # Records also wait in retry topics in which the group has no offset yet, such as a repair for a stopped group.
+    retry_topics = select_retry_topics(cluster, name, cluster.get_topics())
     skipped_topics = retry_topics.union(await load_internal_topics(cluster, name))
     partitions: defaultdict[str, set[int]] = defaultdict(set)
     for topic, partition in offsets:

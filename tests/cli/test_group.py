@@ -228,6 +228,16 @@ def test_retry_topics_are_only_moved_if_they_are_named(storage: Server) -> None:
     assert [row["topic"] for row in moved.json] == [retry]
 
 
+@pytest.mark.parametrize("retry", ["orders.app.retry-0", "orders.app.retry-1"])
+def test_a_seek_names_a_retry_topic_that_the_group_has_not_read_yet(storage: Server, retry: str) -> None:
+    """A repair for a stopped group waits in such a topic, and runs in spite of the seek."""
+    at(storage, commit_four)
+    command("topic", "create", retry, "orders.other.retry-0", "-p", "1")
+    moved = command("group", "seek", "app", "--to", "end", "--yes", "--format", "json")
+    assert [row["topic"] for row in moved.json] == ["orders"]
+    assert moved.err == f"retry topics are not moved: {retry}\n"
+
+
 def test_seek_with_topics_creates_a_group(storage: Server) -> None:
     result = command("group", "seek", "new", "--to", "end", "--topic", "orders:1", "--yes", "--format", "json")
     assert result.json == [{"topic": "orders", "partition": 1, "from": None, "to": 0, "change": None}]
