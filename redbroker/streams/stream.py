@@ -560,7 +560,11 @@ class Stream(Flow[K, V]):
             serdes = stream._key, stream._value
             make = partial(DelayedLookup, name=label, is_left_join=is_left_join, serdes=serdes, grace_ms=grace_ms)
         else:
-            raise build_topology_error('grace= needs a table that knows earlier rows. Fix: app.table(…, history="10m")')
+            raise build_topology_error(
+                "grace= needs a table that knows earlier rows. A join of tables with store= or on= knows none, even if"
+                ' both have a history. Fix: use app.table(…, history="10m"), or a join of such tables by key. If you'
+                " need the store of that join, give the stream a second join without store="
+            )
         node: Node = stream._add_node(
             "table_lookup",
             lambda task: make(

@@ -78,6 +78,22 @@ async def test_a_grace_needs_earlier_rows() -> None:
         app.stream("orders").join(app.table("users"), lambda order, user: order, grace=HOUR)
 
 
+async def test_a_grace_for_a_stored_join_is_refused_with_a_fix_that_works(engine: Engine) -> None:
+    app = RedBroker(application_id="app")
+    orders = app.stream("orders")
+    users = app.table("users", history=HOUR)
+    cities = app.table("cities", history=HOUR)
+    stored = users.join(cities, lambda user, city: [user, city], store="addresses")
+    with pytest.raises(KafkaError, match="a second join without store="):
+        orders.join(stored, lambda order, address: address, grace="5ms")
+    addresses = users.join(cities, lambda user, city: [user, city])
+    driver = Driver(engine, app, orders.join(addresses, lambda order, address: address, grace="5ms"))
+    await driver.start()
+    await driver.send("users", [("a", "Ann", 0)])
+    await driver.send("cities", [("a", "Rome", 0), ("a", "Oslo", 9)])
+    assert await driver.send("orders", [("a", 1, 4), ("b", 2, 20)]) == [("a", ["Ann", "Rome"], 4)]
+
+
 @pytest.mark.parametrize("is_backlog", [False, True])
 @pytest.mark.parametrize(("history", "late_row"), [(None, "Bob"), ("1ms", None)])
 async def test_records_whose_row_is_replaced_are_joined_and_counted_with_one_warning(
