@@ -28,9 +28,11 @@ def main() -> NoReturn:
     if is_service_command and (has_only_sdk() or not wants_help):
         commands.main(sys.argv[1], sys.argv[2:])  # never returns
     if has_only_sdk():
+        if sys.argv[1:2] in (["version"], ["--version"]):
+            commands.main("version", sys.argv[2:])  # never returns
         sys.exit(
-            f"redbroker: redbroker-sdk has only the commands of a service: {', '.join(commands.NAMES)}. fix: for the"
-            f" others, in another virtual environment, {format_install_advice()}"
+            f"redbroker: redbroker-sdk has only `version` and the commands of a service: {', '.join(commands.NAMES)}."
+            f" fix: for the others, in another virtual environment, {format_install_advice()}"
         )
     from redbroker.cli import main as run
 

@@ -6,6 +6,8 @@ Each has a module here, with its name in `NAMES` and in `redbroker.cli.applicati
     command     the function. Its docstring is the help
 
 A command with subcommands is a package with such a module for each, and their names in `SUBCOMMANDS`.
+
+`version` is not in `NAMES`: the full package parses its options with typer, as for all commands with `--format`.
 """
 
 from __future__ import annotations

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
@@ -79,6 +80,15 @@ def check_extras(service: Environment, wheel: str) -> None:
     service.run("pytest", "test_service.py")
 
 
+def check_version(service: Environment) -> None:
+    """The version is that of the package, in each form of the command."""
+    version = tomllib.loads((ROOT / "sdk/pyproject.toml").read_text())["project"]["version"]
+    assert service.run("redbroker", "version").startswith(f"redbroker {version} ")
+    assert service.run("redbroker", "--version").startswith(f"redbroker {version} ")
+    assert json.loads(service.run("redbroker", "version", "--format", "json"))["redbroker"] == version
+    assert "text or json" in service.run("redbroker", "version", "--format", "xml", fails=True)
+
+
 def check(python: str, url: str | None, storage: str) -> None:
     """Without a URL, install a wheel: with this Python, beside the lowest version of each dependency."""
     with tempfile.TemporaryDirectory() as folder:
@@ -92,6 +102,7 @@ def check(python: str, url: str | None, storage: str) -> None:
         packages -= {"pip", "setuptools", "wheel", "packaging"}  # of a new environment
         assert "redbroker_sdk" in packages and len(packages) <= PACKAGES_MAX, packages
         service.run("python", "-c", IMPORTS)
+        check_version(service)
         service.serves(storage)
         with Server() as own, WorkerProcess(own.url) as worker:
             service.serves(f"kafka://127.0.0.1:{worker.wait_ready()}")
