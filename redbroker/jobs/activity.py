@@ -30,8 +30,8 @@ log = logging.getLogger(__name__)
 FUNCTIONS_MAX = 2_000
 PERIOD_MS = 300_000
 HOUR_MS = 3_600_000
-RATE_MS_MIN = 10_000
-"""A rate is computed over at least this time, so that a few early jobs do not make it very high."""
+RATE_MS_MIN = 60_000
+"""A rate per minute is computed over at least a minute, so it never exceeds the number of attempts that were made."""
 
 
 class Period(NamedTuple):
@@ -87,7 +87,7 @@ def build_record_key(topic: Topic, partition: int, offset: int) -> str:
 async def load_function_stats(engine: Engine, queue: str) -> list[dict[str, Any]]:
     """Load the reports of all processes, and return a row for each function with its attempts of the last hour.
 
-    `per_minute` is the rate of the last five to ten minutes.
+    `per_minute` is the rate of the last five to ten minutes. In the first minute, it is the number of attempts so far.
     """
     now_ms = await engine.activity.now_ms(queue)
     first_attempt_ms = now_ms

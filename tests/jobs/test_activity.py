@@ -29,6 +29,17 @@ def service(url: str):
     return app, nap
 
 
+async def test_the_first_attempts_are_not_extrapolated_to_a_minute(valkey: Server) -> None:
+    app, nap = service(valkey.url)
+    async with app:
+        for _ in range(5):
+            await nap.send(1, fails=False)
+        await asyncio.sleep(20)
+        [row] = await load_function_stats(app.connection.engine, "work")
+    assert row["succeeded"] == 5
+    assert row["per_minute"] == 5
+
+
 async def test_the_attempts_of_all_processes_add_up_for_an_hour(valkey: Server) -> None:
     first, nap = service(valkey.url)
     second, _ = service(valkey.url)
