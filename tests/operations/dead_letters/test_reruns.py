@@ -11,14 +11,15 @@ from typing import Any
 import pytest
 from anyio.from_thread import BlockingPortal, start_blocking_portal
 
-from redbroker import BatchContext, Consumer, Context, RedBroker, Retry
+from redbroker import BatchContext, Connection, Consumer, Context, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
 from redbroker.base.retry_topics import format_group_retry_topic
+from redbroker.engine.audit.stored_audit import Part
 from redbroker.engine.interface import require_redis
 from redbroker.operations.dead_letters import siblings
 from redbroker.operations.dead_letters.reruns import plan_rerun, rerun
 from tests.support.notes import noted
-from tests.support.servers import Server
+from tests.support.servers import Server, wait_until
 from tests.support.teams import Commands, Teams, running_teams
 from tests.support.waiting import until
 
@@ -102,6 +103,34 @@ def test_a_login_reruns_and_repairs_for_one_group(teams: Teams) -> None:
         billing.wait_for_calls(3)
     assert billing.calls == [(value, "a.orders:0", 1) for value in (b"tea", b"tea", b"milk")]
     assert succeed(teams.redis, "consume a.orders") == "tea\n"
+
+
+def test_the_repairs_of_a_login_are_in_the_audit_log(teams: Teams) -> None:
+    """`group rerun` is not: it only sends a record."""
+    create_with_record(teams, "a.audited")
+    bury(teams, "a.audited.dlq", "a.audited", "a.audited-old", "a.audited-other")
+    succeed(teams.redis, "group seek a.audited-old --topic a.audited --to end --yes")
+    alice = teams.user("alice")
+    succeed(alice, "dlq dismiss a.audited.dlq 0:1 --yes")
+    succeed(alice, "dlq resend a.audited.dlq 0:0 --yes")
+    succeed(alice, "group rename a.audited-old a.audited-new --yes")
+    expected_changes = {
+        ("dismiss dead letters", "a.audited.dlq"),
+        ("resend dead letters", "a.audited.dlq"),
+        ("store rename", "a.audited-old"),
+    }
+
+    async def load_changes_of_alice() -> set[tuple[str | None, str | None]]:
+        changes = set()
+        async with Connection(teams.storage.url) as connection:
+            for part in Part:
+                lines, _ = await connection.engine.stored_audit.read(part)
+                for _, _, fields in lines:
+                    if fields.get("principal") == "User:alice":
+                        changes.add((fields.get("change"), fields.get("topic") or fields.get("group")))
+        return changes
+
+    wait_until(lambda: expected_changes <= asyncio.run(load_changes_of_alice()))
 
 
 @pytest.mark.parametrize("attempts", [1, 2])
