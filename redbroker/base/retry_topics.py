@@ -17,6 +17,8 @@ PART_LENGTH = 100
 """A name that begins with the group has up to this many characters of the group, and as many of the topic."""
 SIMPLE_LENGTH_MAX = 238
 """Length of topic and group together up to which `topic.group.retry-20` is a valid name."""
+RERUN_SUFFIX = ".retry-0"
+"""The end of the name of a topic with repairs: records that a user has sent to one group again."""
 
 
 def choose_retry_topic(topic: str, group: str, attempt: int, existing: Container[str] = ()) -> str:
@@ -51,6 +53,17 @@ def list_rerun_topics(topic: str, group: str, existing: Collection[str], attempt
     if any(name.startswith(group_first_prefix) for name in existing):
         return [group_first_name]
     return [choose_retry_topic(topic, group, attempt), group_first_name]
+
+
+def is_rerun_topic(name: str, group: str, topics: Collection[str]) -> bool:
+    """Return whether the topic `name` has the repairs of a group. `topics` are the names of all topics."""
+    if not name.endswith(RERUN_SUFFIX):
+        return False
+    stem = name.removesuffix(RERUN_SUFFIX)
+    sources = [topic for topic in topics if may_be_stem(stem, topic)]
+    if named_source := read_retry_source(stem, group):  # it may be deleted
+        sources.append(named_source)
+    return any(name in list_rerun_topics(source, group, existing=()) for source in sources)
 
 
 def build_retry_pattern(topic: str, group: str) -> str:

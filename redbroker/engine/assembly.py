@@ -15,6 +15,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.audit.changes import Changes
 from redbroker.engine.audit.stored_audit import StoredAudit
+from redbroker.engine.groups.finished_repairs import delete_finished_repairs
 from redbroker.engine.groups.groups import Groups
 from redbroker.engine.groups.lag import Lags
 from redbroker.engine.groups.maintenance import Maintenance as GroupMaintenance
@@ -255,6 +256,7 @@ async def assemble(
     lifetime.at_end(groups.close)
     offsets = Offsets(groups, settings, topics)
     offsets.on_fetched = partial(_show_commits_to_loss_watch, log, topics)
+    groups.before_deleting_offsets = partial(delete_finished_repairs, log, topics, offsets)
     pending_offsets = PendingOffsets(groups, offsets, settings)
     producer_ids = ProducerIds()
     markers = Markers(storage, log, pending_offsets, topics, settings)

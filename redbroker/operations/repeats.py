@@ -20,8 +20,6 @@ from redbroker.operations.trace.lines import Outcome, RecordPosition
 from redbroker.operations.trace.outcomes import (
     HANDLED_AGAIN,
     MAYBE_HANDLED_AGAIN,
-    MAYBE_HANDLED_COPY,
-    MAYBE_RERUN,
     NOT_COMMITTED,
     WAITS_AGAIN,
 )
@@ -211,7 +209,7 @@ def _add_repetitions(
             findings.repeats.append(f"The group {letter.group} has handled {origin} since it became {letter.position}.")
         elif outcome.detail == WAITS_AGAIN:
             findings.repeats.append(f"The group {letter.group} has not finished {origin}, so it would handle it twice.")
-        elif outcome.detail in (NOT_COMMITTED, MAYBE_HANDLED_AGAIN, MAYBE_HANDLED_COPY, MAYBE_RERUN):
+        elif outcome.detail in (NOT_COMMITTED, MAYBE_HANDLED_AGAIN):
             positions_by_doubt[outcome.detail].append(letter.position)
     for doubt, positions in positions_by_doubt.items():
         names = ", ".join(map(str, positions))

@@ -8,10 +8,13 @@ from pathlib import Path
 
 import pytest
 
-from redbroker import RedBroker
+from redbroker import Connection, RedBroker
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import catalog
 from redbroker.engine.interface import require_redis
+from redbroker.operations.dead_letters.resending import Selection, resend
+from redbroker.operations.dead_letters.senders import RedisSender
+from redbroker.operations.repeats import check_resend
 from tests.support.servers import Server
 from tests.support.teams import Teams
 from tests.support.waiting import until
@@ -127,3 +130,31 @@ def test_a_dead_letter_is_not_sent_to_a_stopped_group_that_will_read_its_record_
     assert commands.out("trace tea --values").count("The record also waits") == 1
     commands.out("dlq resend mail.dlq 0:0 --only-failed-group --yes")
     assert shop.serve() == {"billing": 1, "mail": 1}
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("failure_count", [1, 2])
+async def test_a_resend_is_refused_if_a_group_that_was_behind_has_handled_a_resent_copy(
+    valkey: Server, failure_count: int
+) -> None:
+    async def serve(app: RedBroker, group: str, failures: list[Exception]) -> None:
+        @app.topic("orders", value=str, partitions=1).subscribe(group=group, dlq=f"{group}.dlq")
+        async def handle(order: str) -> None:
+            if failures:
+                raise failures.pop()
+
+        async with app:
+            if group == "early":
+                await app.send("orders", "tea")
+            await asyncio.sleep(10)
+
+    await serve(RedBroker(valkey.url), "early", [ValueError()])
+    async with Connection(valkey.url) as connection:
+        cluster = OverRedis(connection.engine)
+        await resend(RedisSender(connection, cluster.get_topics()["early.dlq"]), Selection())
+        await serve(RedBroker(valkey.url), "late", [ValueError()] * failure_count)
+        await cluster.reload_topics()
+        selection = Selection(frozenset([(0, 0)]), only_failed_group=True)
+        findings = await check_resend(cluster, cluster.get_topics()["late.dlq"], selection, may_read=lambda _: True)
+    assert findings.notes == []
+    assert bool(findings.repeats) == (failure_count == 1)

@@ -1,4 +1,4 @@
-"""A trace says what the handlers really did: with drawn services, failures, stops and repairs."""
+"""A trace says what the handlers really did: with drawn services, failures, stops, renames and repairs."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import itertools
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -21,6 +21,9 @@ from redbroker.operations.dead_letters.letters import resolve_span
 from redbroker.operations.dead_letters.reruns import plan_rerun, rerun
 from redbroker.operations.dead_letters.resending import Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
+from redbroker.operations.renaming.moving import rename_group
+from redbroker.operations.renaming.plan import plan_rename
+from redbroker.operations.repeats import check_resend
 from redbroker.operations.trace import evidence
 from redbroker.operations.trace.lines import Line, Outcome
 from redbroker.operations.trace.timeline import build_timeline
@@ -36,6 +39,7 @@ QUEUE = "mails"
 REST_S = 4.0
 """After this time, a running service has made all attempts, and has committed them."""
 STEPS = 30
+LAST_STEPS = 3
 FAILURE_SHARE = 0.6
 TRACES_AT_ONCE = 4
 
@@ -208,6 +212,25 @@ class Shop:
         else:
             await self.start(group)
 
+    async def rename(self) -> None:
+        """Give a group a new name. The traces of other tasks would show both names, so call this without them."""
+        old = self.draw.choice([group for group in self.services if group != QUEUE])
+        new = f"{old}-{next(self.numbers)}"
+        if old not in self.running:
+            await self.start(old)
+        await asyncio.sleep(REST_S)  # a group without offsets cannot be renamed
+        await self.running.pop(old).aclose()
+        if not await self.cluster.engine.offsets.fetch(old):
+            return
+        await self.repair()  # so that repairs wait, and are moved
+        plan = await plan_rename(self.cluster, old, new)
+        await rename_group(self.cluster, plan, partial(RedisSender, self.sender.connection))
+        self.services[new] = replace(self.services.pop(old), group=new)
+        for works in self.ledger.works.values():
+            if old in works:
+                works[new] = works.pop(old)
+        await self.start(new)
+
     async def repair(self) -> None:
         """Check the traces at rest, and make some of the repairs that they lead to."""
         await asyncio.sleep(REST_S)
@@ -220,7 +243,10 @@ class Shop:
             await asyncio.sleep(self.draw.choice([0, 0.1]))
             dead = [outcome for outcome in line.outcomes if outcome.state == "dead" and outcome.dead_letter]
             passed = [outcome for outcome in line.outcomes if outcome.can_rerun]
-            if dead and self.draw.random() < 0.85:
+            if dead and dead[0].can_rerun and self.draw.random() < 0.3:
+                await self._dismiss(line, dead[0])
+                await self._rerun(line, dead[0])
+            elif dead and self.draw.random() < 0.85:
                 repairs = [self._dismiss, partial(self._resend, to_all=True), partial(self._resend, to_all=False)]
                 await self.draw.choice(repairs)(line, self.draw.choice(dead))
             elif passed:
@@ -244,7 +270,7 @@ class Shop:
         receivers = list(works) if to_all else [outcome.group]
         repaired_deaths = []
         for group in receivers:
-            works[group].owed += 1
+            self.ledger.send_again(read_value(line), group)
             if self.services[group].dlq == outcome.dead_letter.topic:
                 repaired_deaths += works[group].open_deaths
         self.ledger.note_change()
@@ -258,8 +284,7 @@ class Shop:
         topic_name, partition, offset = line.origin
         cluster = self.cluster
         plan = await plan_rerun(cluster, outcome.group, cluster.get_topics()[topic_name], partition, offset)
-        self.ledger.works[read_value(line)][outcome.group].owed += 1
-        self.ledger.note_change()
+        self.ledger.send_again(read_value(line), outcome.group)
         await rerun(cluster, self.sender.connection, plan)
 
     # --- checks -----------------------------------------------------------------------------------------------------
@@ -285,7 +310,22 @@ class Shop:
                     assert (outcome.error, outcome.attempts) in [(d.error, d.attempts) for d in work.open_deaths]
                 if outcome.group in self.running:
                     assert work.owed == work.is_delayed, (line, work)
+                if outcome.dead_letter and not line.queue and not work.owed and not work.open_deaths:
+                    await self._check_further_resend(outcome, work)
         return all_lines
+
+    async def _check_further_resend(self, outcome: Outcome, work: Work) -> None:
+        """One more resend of the last dead letter is refused if its work is done, and is free if it is not."""
+        cluster = self.cluster
+        topic = cluster.get_topics()[outcome.dead_letter.topic]
+        selection = Selection(frozenset([outcome.dead_letter[1:]]), again=True, only_failed_group=True)
+        findings = await check_resend(cluster, topic, selection, may_read=cluster.is_readable)
+        death = work.deaths[-1]
+        if death.state == "resent" or death.is_repaired:
+            assert findings.repeats, (outcome, work)
+        elif not death.has_later_success:
+            assert findings.repeats == [], (outcome, work)
+            assert not any("may repeat" in note for note in findings.notes), (findings, work)
 
     async def check_while_running(self) -> None:
         """A trace may lag behind, but each end that it shows was true at some moment while it was made."""
@@ -327,6 +367,8 @@ async def run_shop(url: str, seed: int, monkeypatch: pytest.MonkeyPatch) -> None
                 await asyncio.sleep(draw.choice([0, 0.05, 0.3]))
             for checker in checkers:
                 checker.cancel()
+        for step in draw.choices([shop.rename, shop.repair], k=LAST_STEPS):
+            await step()
         for group in sorted(shop.services.keys() - shop.running.keys()):
             await shop.start(group)
         await asyncio.sleep(2 * REST_S)

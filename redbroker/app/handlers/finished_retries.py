@@ -2,6 +2,9 @@
 
 They have no retention, so that no retry is lost. And if the offsets of a group expire because it has not run for a
 week, it reads its retry topics from their beginning. Then they must contain only what is not done.
+
+Finished repairs, in `….retry-0`, stay as long as their originals and dead letters can: nothing else shows a trace that
+a record was repaired. The engine deletes them together with the offsets: see `engine/groups/finished_repairs.py`.
 """
 
 from __future__ import annotations
@@ -9,12 +12,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
+import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from redbroker.app.topics.own_topics import DEAD_LETTER_RETENTION_MS
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.retry_topics import RERUN_SUFFIX
 from redbroker.base.types import TopicPartition
+from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
 from redbroker.streams.tasks.purge import delete_before
 
 if TYPE_CHECKING:
@@ -58,7 +65,7 @@ class FinishedRetries:
                 log.debug("%s: finished retries will be deleted later: %s", self._subscription.topic.name, error)
 
     async def delete(self) -> None:
-        """Delete all retries that are committed, also the newest ones."""
+        """Delete all retries that are committed, also the newest ones. Repairs stay for their time."""
         await self._delete_before(await self._load_finished_offsets())
 
     async def _delete_before(self, offsets: Mapping[TopicPartition, int]) -> None:
@@ -74,7 +81,7 @@ class FinishedRetries:
         self._deleted_before |= await delete_before(self._engine, changed_offsets)
 
     async def _load_finished_offsets(self) -> dict[TopicPartition, int]:
-        """Return, for each assigned partition of a retry topic, the offset before which all groups are done."""
+        """Return, for each assigned partition of a retry topic, the offset before which no record is needed."""
         source_topic = self._subscription.topic.name
         retry_partitions = [partition for partition in self._consumer.assignment() if partition.topic != source_topic]
         if not retry_partitions:
@@ -91,7 +98,30 @@ class FinishedRetries:
                 for partition, other_commit in other_commits.items():
                     other_offset = max(0, other_commit.offset)  # -1: it has no commit
                     offsets[partition] = min(offsets[partition], other_offset)
-        return offsets
+        return offsets | await self._limit_to_old_repairs(offsets)
+
+    async def _limit_to_old_repairs(self, offsets: Mapping[TopicPartition, int]) -> dict[TopicPartition, int]:
+        """Return the offsets of the partitions with repairs, each lowered to the first repair that must stay."""
+        partitions = [partition for partition in offsets if partition.topic.endswith(RERUN_SUFFIX)]
+        if not partitions:
+            return {}
+        first_offsets = await self._consumer.offsets_for_times(dict.fromkeys(partitions, self._compute_cutoff_ms()))
+        return {
+            partition: offsets[partition] if first_offset is None else min(offsets[partition], first_offset)
+            for partition, first_offset in first_offsets.items()
+        }
+
+    def _compute_cutoff_ms(self) -> int:
+        """Return the time from which repairs stay, because their originals or dead letters can still be stored."""
+        retentions_ms = [DEAD_LETTER_RETENTION_MS]
+        for name in (self._subscription.topic.name, self._subscription.dlq):
+            topic = self._engine.topics.get(name) if name else None
+            if topic is not None and topic.defaults is not HIDDEN_CONFIGS:
+                retentions_ms.append(topic.retention_ms)
+        if min(retentions_ms) < 0:  # no limit
+            return 0
+        now_ms = time.time_ns() // 1_000_000  # commands give repairs their timestamps, so not the clock of the app
+        return max(0, now_ms - max(retentions_ms))
 
     async def _limit_to_truncation(self, partition: TopicPartition, commit: OffsetAndMetadata) -> int:
         """Return the committed offset, or the offset at which a failover has truncated the log, if that is lower.

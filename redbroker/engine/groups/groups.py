@@ -26,6 +26,7 @@ import orjson
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.errors import STORAGE_ERRORS, check_group_id
 from redbroker.engine.groups.event_batch import CachedGroup, EventBatch, PendingEvent
 from redbroker.engine.groups.group_list import GroupList, ListedGroup, encode_summary
@@ -135,6 +136,9 @@ class Groups:
         self.on_unavailable: Callable[[str], None] = lambda name: None
         self.on_change: Callable[[str, bool], None] = lambda name, created: None
         self.catch_up: Callable[[Iterable[str]], Awaitable[None]] = lambda names: asyncio.sleep(0)
+        self.before_deleting_offsets: Callable[[str, Collection[TopicPartition] | None], Awaitable[None]]
+        """Awaited with a group and the partitions whose offsets it is about to lose. None stands for all."""
+        self.before_deleting_offsets = lambda name, partitions: asyncio.sleep(0)
         self.pauses = Pauses()
 
     def limit_patterns(self, visible: Visible) -> None:
@@ -303,6 +307,8 @@ class Groups:
             if isinstance(group, ShareGroup) and not group.members:
                 read_topics = [topic for topic in map(self._topics.get, group.read_topics) if topic]
                 await self._shares.forget(name, read_topics)
+            elif group is not None and not isinstance(group, LaterGroup) and not group.members:
+                await self.before_deleting_offsets(name, None)
             await self._delete(name)
 
         await self.catch_up(names)

@@ -233,6 +233,8 @@ class Offsets:
         `fields_and_entries` alternates fields and entries. A field whose entry has changed is kept; an empty entry
         matches any.
         """
+        partitions = {parse_partition_field(field) for field in fields_and_entries[::2]}
+        await self._groups.before_deleting_offsets(name, partitions)
         keys = self._group_keys(name)
         return int(
             await self._groups.write(name, "delete_offsets", (keys.head, keys.offsets), (version, *fields_and_entries))

@@ -221,10 +221,6 @@ class _Round:
             for partition, log in enumerate(logs):
                 if isinstance(log, KafkaError) or not log.log_start_offset:
                     continue
-                if topic.name.endswith(".retry-0") and not progress.has_deleted_repairs:
-                    marks = await load_marks(self._cluster, topic)
-                    moved_count = marks[partition].closed.count(0, log.log_start_offset)  # a rename marks these
-                    progress.has_deleted_repairs = not moved_count
                 # This retry was not finished in step 2, so its successor can be newer than the reads of step 3.
                 if log.log_start_offset > progress.commits.get((topic.name, partition), 0):
                     has_offset = (topic.name, partition) in progress.commits

@@ -27,12 +27,6 @@ UNFINISHED_RENAME = "Its retry still waits under the old name of this group. Fix
 NO_GROUP = "The group no longer exists."
 SKIPPED_BY_RENAME = "The group began after this record, with the offsets of a rename that has ended."
 AFTER_REPAIR = "It had failed, and was sent again."
-PROBABLY_REPAIRED = (
-    "It had failed, and was sent again. That copy was not found, but the group has finished and deleted such copies."
-    " If it went to all groups with a corrected value, trace that value, too."
-)
-MAYBE_RERUN = "The group may have run it again since: finished reruns are deleted, and it has had some."
-MAYBE_HANDLED_COPY = "The group has also finished a resent copy of it, which may have succeeded."
 HANDLED_AGAIN = "The group has handled it again since, but this dead letter is still open."
 WAITS_AGAIN = "The record also waits: the group has not passed it, and handles it again when it continues."
 NOT_COMMITTED = (
@@ -64,8 +58,6 @@ class GroupProgress:
     takes_reruns: bool = False
     keeps_dead_letters: bool = True
     """False for a share group that finishes a failed record without a copy. A consumer stops at such a record."""
-    has_deleted_repairs: bool = False
-    """Whether records that were sent to only this group are finished and deleted."""
     moved_ms: dict[Original, int] = field(default_factory=dict)
     """The records of which a rename has moved a retry away from this group, with the time of the newest such retry."""
     predecessors: list[GroupProgress] = field(default_factory=list)
@@ -97,7 +89,7 @@ def decide_outcome(
     elif newest_open is None:
         outcome = _describe_finished(progress, deliveries)
     elif newest_open.kind == "dead letter":
-        detail = _explain_repetition(progress, newest_open, deliveries)
+        detail = _explain_repetition(progress, newest_open, letters, deliveries)
         outcome = Outcome(progress.group, "dead", newest_open.attempts, newest_open.error, detail=detail)
     else:
         outcome = _describe_unfinished(progress, newest_open)
@@ -159,15 +151,27 @@ def _is_skipped(progress: GroupProgress, deliveries: Sequence[Copy]) -> bool:
     )
 
 
-def _has_repair_after(letter: Copy, deliveries: Sequence[Copy]) -> bool:
-    """Return whether the record was resent or run again after it became this dead letter."""
-    return any(copy.is_repair and copy.record.timestamp > letter.record.timestamp for copy in deliveries)
+def _has_repair_after(letter: Copy, letters: Sequence[Copy], deliveries: Sequence[Copy]) -> bool:
+    """Return whether the record was resent or run again after it became this dead letter, and has not died again.
+
+    Each repair that fails for the last time leaves one of the group's `letters`.
+    """
+    repair_count = sum(copy.is_repair and copy.record.timestamp > letter.record.timestamp for copy in deliveries)
+    death_count = sum(other.record.timestamp > letter.record.timestamp for other in letters)
+    return repair_count > death_count
 
 
-def _has_later_resent_copy(letter: Copy, deliveries: Sequence[Copy]) -> bool:
-    """Return whether a dead letter is of the original record, although that has also been resent to its topic."""
-    is_of_original = read_original_position(letter.record, letter.original.position.topic) is None
-    return is_of_original and any(copy.kind == "resent" for copy in deliveries)
+def _has_handled_resent_copy(letters: Sequence[Copy], deliveries: Sequence[Copy]) -> bool:
+    """Return whether only the original has died in the group, and a copy that was resent to its topic has not.
+
+    That copy is older than the dead letter if the group was behind. All `deliveries` must be finished.
+    """
+    if any(copy.kind == "retry" and copy.is_repair for copy in deliveries):
+        return False  # the dead letter can be that of a rerun, which was sent although the copy was done
+    resent_count = sum(copy.kind == "resent" for copy in deliveries)
+    positions = [read_original_position(letter.record, letter.original.position.topic) for letter in letters]
+    death_count = sum(position is not None for position in positions)
+    return None in positions and resent_count > death_count
 
 
 def _is_moved_away(progress: GroupProgress, own_copies: Sequence[Copy]) -> bool:
@@ -182,25 +186,19 @@ def _is_moved_away(progress: GroupProgress, own_copies: Sequence[Copy]) -> bool:
     return moved_ms is not None and (newest.kind == "original" or newest.record.timestamp <= moved_ms)
 
 
-def _has_deleted_repair(progress: GroupProgress, letter: Copy) -> bool:
-    """Return whether the copy of a resent dead letter can be among the repairs that were finished and deleted."""
-    return any(
-        group.has_deleted_repairs and letter.original not in group.moved_ms
-        for group in (progress, *progress.predecessors)
-    )
-
-
-def _explain_repetition(progress: GroupProgress, letter: Copy, deliveries: Sequence[Copy]) -> str:
+def _explain_repetition(
+    progress: GroupProgress, letter: Copy, letters: Sequence[Copy], deliveries: Sequence[Copy]
+) -> str:
     """Return a sentence if the group gets the record of an open dead letter again without a resend, or nothing."""
-    if _has_repair_after(letter, deliveries):
+    if _has_repair_after(letter, letters, deliveries):
         return HANDLED_AGAIN
     if not all(_is_finished(progress, copy) for copy in deliveries):
         # In a running group, this is usual between a dead letter and the next commit.
         return WAITS_AGAIN if progress.idle_reason else NOT_COMMITTED
+    if _has_handled_resent_copy(letters, deliveries):
+        return HANDLED_AGAIN
     if BEHIND_HEADER in dict(letter.record.headers):
         return MAYBE_HANDLED_AGAIN
-    if _has_later_resent_copy(letter, deliveries):
-        return MAYBE_HANDLED_COPY
     return ""
 
 
@@ -227,17 +225,14 @@ def _describe_closed(
     progress: GroupProgress, letter: Copy, letter_state: DeadLetterState, deliveries: Sequence[Copy]
 ) -> Outcome:
     """Return the outcome of a record that has no open copy, and whose newest dead letter is resent or dismissed."""
-    if _has_repair_after(letter, deliveries):
+    if _has_repair_after(letter, [letter], deliveries):
         outcome = _describe_finished(progress, deliveries)
         return replace(outcome, detail=AFTER_REPAIR) if outcome.state == "done" else outcome
     if letter_state == "dismissed":
-        detail = MAYBE_RERUN if _has_deleted_repair(progress, letter) else ""
-        return Outcome(progress.group, "dismissed", letter.attempts, letter.error, detail=detail)
+        return Outcome(progress.group, "dismissed", letter.attempts, letter.error)
     if progress.correction and progress.correction.record.timestamp >= letter.record.timestamp:
         detail = f"It was resent with a corrected value, as {progress.correction.position}."
         return Outcome(progress.group, "resent", letter.attempts, letter.error, detail=detail)
-    if _has_deleted_repair(progress, letter):
-        return Outcome(progress.group, "done", detail=PROBABLY_REPAIRED)
     return Outcome(progress.group, "resent", letter.attempts, letter.error)
 
 

@@ -18,6 +18,10 @@ class Death:
     attempts: int
     state: str = "open"
     has_later_success: bool = False
+    is_sent_again: bool = False
+    """Whether an operator has sent its record to the group since."""
+    is_repaired: bool = False
+    """Whether the group has finished all that it was sent since, and the last of it has succeeded."""
 
 
 @dataclass
@@ -48,6 +52,8 @@ class Work:
         if states:
             return states
         if self.deaths and self.deaths[-1].state == "dismissed":
+            if self.deaths[-1].is_repaired:
+                return {"done"}
             return {"dismissed", "done"} if self.deaths[-1].has_later_success else {"dismissed"}
         return {"done"}
 
@@ -65,11 +71,19 @@ class Ledger:
         self.works[value] = works
         self.note_change()
 
+    def send_again(self, value: str, group: str) -> None:
+        work = self.works[value][group]
+        work.owed += 1
+        for death in work.deaths:
+            death.is_sent_again = True
+        self.note_change()
+
     def succeed(self, value: str, group: str) -> None:
         work = self.works[value][group]
         work.owed -= 1
         for death in work.deaths:
             death.has_later_success = True
+            death.is_repaired = death.is_sent_again and not work.owed
         self.note_change()
 
     def fail(self, value: str, group: str, error: Exception, attempt: int, *, is_last: bool) -> None:

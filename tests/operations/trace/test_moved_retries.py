@@ -15,7 +15,7 @@ from redbroker.operations.dead_letters.resending import Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.renaming.moving import rename_group
 from redbroker.operations.renaming.plan import plan_rename
-from redbroker.operations.trace.outcomes import MAYBE_RERUN, MOVED_RETRY, PROBABLY_REPAIRED
+from redbroker.operations.trace.outcomes import AFTER_REPAIR, MOVED_RETRY
 from tests.operations.trace.test_timeline import list_states
 from tests.operations.trace.tracing import trace
 from tests.support.servers import Server
@@ -106,12 +106,12 @@ async def test_a_retry_that_an_interrupted_rename_has_left_is_not_done(shop: Sho
     assert await shop.load_states("tea") == {"new": "retrying"}
 
 
-async def test_a_state_that_rests_on_deleted_repairs_says_so(shop: Shop) -> None:
+async def test_a_finished_repair_says_nothing_about_other_records(shop: Shop) -> None:
     await shop.serve("first", "tea", "milk", error=KeyError)
     await shop.repair(0)
     await shop.serve("first", seconds=120)
     engine = shop.cluster.engine
     await store_marks(engine.storage, engine.log, shop.cluster.get_topics()["orders.dlq"], [(0, 1)], "dismissed")
-    for order, state, detail in [("tea", "done", PROBABLY_REPAIRED), ("milk", "dismissed", MAYBE_RERUN)]:
+    for order, state, detail in [("tea", "done", AFTER_REPAIR), ("milk", "dismissed", "")]:
         [outcome] = (await trace(shop.cluster, order)).lines[0].outcomes
         assert (outcome.state, outcome.detail) == (state, detail)
