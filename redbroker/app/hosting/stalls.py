@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.progress import STEPS, DueStep, Stall, StallDetector, Step
+from redbroker.base.ticks import sleep_to_tick
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
@@ -31,12 +32,13 @@ class StallWatch:
         detector = StallDetector()
         while True:
             began_s = now_s()
-            await asyncio.sleep(OBSERVE_S)
+            await sleep_to_tick(OBSERVE_S)
             # While the event loop is blocked, responses wait unread. That time says nothing about a step.
             elapsed_s = min(now_s() - began_s, 2 * OBSERVE_S)
             self.stalls = detector.observe(self._list_due_steps(), elapsed_s)
-            for step in STEPS:
-                self._log_step(step, now_s())
+            if self.stalls or self._warned_s:
+                for step in STEPS:
+                    self._log_step(step, now_s())
 
     def _log_step(self, step: Step, now_s: float) -> None:
         """Warn of a stalled step at once and then every `WARN_AGAIN_S`, in one line for all partitions. Log its end."""

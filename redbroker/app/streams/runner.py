@@ -27,6 +27,7 @@ from redbroker.base.background import TaskSet, cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.progress import STALLED_S, DueStep, RerunCause
+from redbroker.base.ticks import shorten_to_tick, sleep_to_tick
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock, ManualClock
@@ -61,7 +62,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(get_earlier_logger_name(__name__))
 
-POLL_MS = 1_000
+POLL_S = 1.0
 COMMIT_S = 1.0
 UPSTREAM_S = 0.1
 UPSTREAM_IDLE_S = 1.0
@@ -263,7 +264,7 @@ class StreamRunner(Runner, RebalanceListener):
         """Pass the consumer's records to their tasks until cancelled. A partition whose task has enough is paused."""
         while True:
             try:
-                records = await self.consumer.getchunk(timeout_ms=POLL_MS)
+                records = await self.consumer.getchunk(timeout_ms=1000 * shorten_to_tick(POLL_S))
             except BrokenBatchError as broken:
                 await self._add_broken(broken)
                 continue
@@ -365,7 +366,7 @@ class StreamRunner(Runner, RebalanceListener):
         record wakes it, but it must still store its new position.
         """
         while True:
-            await asyncio.sleep(COMMIT_S)
+            await sleep_to_tick(COMMIT_S)
             for task in self.tasks.values():
                 task.wake_for_markers()
             await self._commit_offsets(self.tasks.values())
@@ -378,7 +379,7 @@ class StreamRunner(Runner, RebalanceListener):
         loop = asyncio.get_running_loop()
         last_success_s = loop.time()
         while True:
-            await asyncio.sleep(LOOK_S)
+            await sleep_to_tick(LOOK_S)
             error = next(filter(None, (task.commits.error for task in self.tasks.values())), None)
             if error is None:
                 if self._problem is not None:
@@ -394,7 +395,7 @@ class StreamRunner(Runner, RebalanceListener):
     async def _check_commits_regularly(self) -> None:
         """Let each task begin again whose commits Redis has lost, until cancelled."""
         while True:
-            await asyncio.sleep(CHECK_COMMITS_S)
+            await sleep_to_tick(CHECK_COMMITS_S)
             with contextlib.suppress(KafkaError):  # the next round tries again
                 await asyncio.gather(*(task.check_commits() for task in self.tasks.values()))
 
@@ -405,7 +406,7 @@ class StreamRunner(Runner, RebalanceListener):
         starts.
         """
         while True:
-            await asyncio.sleep(COMMIT_S)
+            await sleep_to_tick(COMMIT_S)
             try:
                 await self._recreate_missing_topics()
             except KafkaError as error:

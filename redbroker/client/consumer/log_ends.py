@@ -6,11 +6,11 @@ its lag grows.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.ticks import sleep_to_tick
 from redbroker.client.consumer.partition_state import PartitionState, get_end_offset
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class LogEnds:
         while True:
             for state in self._partitions.values():
                 state.was_read_lately = False
-            await asyncio.sleep(REFRESH_S)
+            await sleep_to_tick(REFRESH_S)
             outdated = self._select_outdated()
             if outdated:
                 with contextlib.suppress(KafkaError):

@@ -18,6 +18,7 @@ from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.ticks import sleep_to_tick
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.stored_results import StoredResults
@@ -108,7 +109,7 @@ class LostCommits:
     async def run(self) -> None:
         """Check the commits of all assigned and given up partitions every `CHECK_S`, until cancelled."""
         while True:
-            await asyncio.sleep(CHECK_S)
+            await sleep_to_tick(CHECK_S)
             try:
                 await self.check(list(self._partitions))
             except KafkaError as error:

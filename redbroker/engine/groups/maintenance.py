@@ -25,6 +25,7 @@ import orjson
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.ticks import shorten_to_tick
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.group_list import encode_summary
 from redbroker.engine.groups.group_types import GROUP_TYPES, is_subscribed
@@ -246,7 +247,7 @@ class Maintenance:
     async def _until_next_round(self) -> None:
         """Sleep for `group_tend_ms`. Meanwhile, check each group whose next check becomes due."""
         began_s = self._loop.time()
-        end_s = began_s + self._settings.group_tend_ms / 1000
+        end_s = began_s + shorten_to_tick(self._settings.group_tend_ms / 1000)
         upcoming = sorted(
             (schedule.next_check_s, name)
             for name, schedule in self._schedules.items()

@@ -10,6 +10,8 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
+from redbroker.base.ticks import sleep_to_tick
+
 CHECK_S = 0.25
 PAUSE_S_MIN = 0.35
 """A longer time between two checks is a pause."""
@@ -33,7 +35,7 @@ class Pauses:
         """Look for a pause every `CHECK_S`. Never returns."""
         self._last_check_s = self._loop.time()
         while True:
-            await asyncio.sleep(CHECK_S)
+            await sleep_to_tick(CHECK_S)
             self.check()
 
     def check(self) -> None:

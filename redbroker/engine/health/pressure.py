@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.ticks import sleep_to_tick
 from redbroker.engine.poll_interval import compute_interval_multiplier
 from redbroker.engine.storage import parse_info
 
@@ -145,15 +146,15 @@ class Pressure:
     async def run(self) -> None:
         """Check the memory again and again. Never returns."""
         while True:
-            await asyncio.sleep(self.check_interval_s)
+            await sleep_to_tick(self.check_interval_s)
             await self.check()
 
     async def check(self) -> None:
         """Read the memory of every master, and log changes of level. An unreachable master keeps its last value."""
         calls = self._storage.each_master("INFO", "memory", fail_fast=True)
         await asyncio.gather(*calls.values(), return_exceptions=True)
-        replies = {address: call.result() for address, call in calls.items() if not call.exception()}
-        await asyncio.gather(*(self._update_evictable(address, reply) for address, reply in replies.items()))
+        infos = {address: parse_info(call.result()) for address, call in calls.items() if not call.exception()}
+        await asyncio.gather(*(self._update_evictable(address, info) for address, info in infos.items()))
         shares = {}
         limits = {}
         for address, call in calls.items():
@@ -161,8 +162,9 @@ class Pressure:
                 share = self.shares.get(address)
                 limits[address] = 0
             else:
-                share = parse_memory_share(call.result(), self.evictable.get(address, 0))
-                limits[address] = int(parse_info(call.result()).get("maxmemory", 0))
+                call.result()  # raises any other error
+                share = _compute_memory_share(infos[address], self.evictable.get(address, 0))
+                limits[address] = int(infos[address].get("maxmemory", 0))
             if share is not None:
                 shares[address] = share
         self._update_levels(shares)
@@ -209,14 +211,13 @@ class Pressure:
         else:
             self.filling.clear()
 
-    async def _update_evictable(self, address: str, reply: bytes) -> None:
+    async def _update_evictable(self, address: str, info: dict[str, str]) -> None:
         """Update how many bytes one master could free by evicting keys, from its reply to INFO.
 
         `evictable` lists only masters with a `volatile-…` policy. The bytes are measured only while the master is close
         to the share at which producers are throttled, or above it. Otherwise they count as 0.
         """
-        info = parse_info(reply)
-        share = parse_memory_share(reply) or 0
+        share = _compute_memory_share(info) or 0
         if not info.get("maxmemory_policy", "").startswith("volatile"):
             self.evictable.pop(address, None)
         elif self.measure is None or share <= max(0, self._settings.memory_throttle_share - RELIEF_SHARE):
@@ -249,7 +250,11 @@ class Pressure:
 
 def parse_memory_share(reply: bytes, evictable: int = 0) -> float | None:
     """Return the used share of maxmemory from an INFO reply, not counting `evictable` bytes. None without a limit."""
-    info = parse_info(reply)
+    return _compute_memory_share(parse_info(reply), evictable)
+
+
+def _compute_memory_share(info: dict[str, str], evictable: int = 0) -> float | None:
+    """Return the used share of maxmemory from the fields of INFO, without `evictable` bytes. None without a limit."""
     limit = int(info.get("maxmemory", 0))
     if not limit:
         return None

@@ -18,6 +18,7 @@ from typing import Any, Protocol
 
 import hiredis
 
+from redbroker.base.ticks import shorten_to_tick
 from redbroker.engine.poll_interval import IntervalMultiplier
 from redbroker.engine.redis.connection import Connection, Owner, open_connection
 from redbroker.engine.redis.resp import encode
@@ -173,7 +174,7 @@ class Subscriber(Owner):
             return
         if silent_s >= 0:
             connection.write((b"PING",))
-        self._timer = loop.call_later(interval_s, self._ping)
+        self._timer = loop.call_later(shorten_to_tick(interval_s), self._ping)
 
     def lost(self, connection: Connection, error: Exception) -> None:
         """Stop sending PING, and report the lost connection to the listener unless `close` has caused it."""

@@ -20,6 +20,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, TypeVar
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.ticks import sleep_to_tick
 from redbroker.base.types import split_into_chunks
 
 if TYPE_CHECKING:
@@ -63,7 +64,7 @@ class HeldUp:
     async def run(self) -> None:
         """Check every second what consumers wait for. Never returns."""
         while True:
-            await asyncio.sleep(ROUND_S * random.uniform(0.8, 1.2))
+            await sleep_to_tick(ROUND_S * random.uniform(0.8, 1.2))
             await self.run_round()
 
     async def run_round(self) -> None:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
+from redbroker.base.ticks import sleep_to_tick
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 
@@ -70,7 +71,7 @@ class Maintenance:
         probes = self._loop.create_task(self._outages.run())
         try:
             while True:
-                await asyncio.sleep(ROUND_S * random.uniform(0.8, 1.2))
+                await sleep_to_tick(ROUND_S * random.uniform(0.8, 1.2))
                 try:
                     await self.run_round()
                 except KafkaError as error:

@@ -13,6 +13,7 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.ticks import sleep_to_tick
 from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
 
 if TYPE_CHECKING:
@@ -51,7 +52,7 @@ class Outages:
         while True:
             for address, reply in self._storage.each_master("TIME", fail_fast=True).items():
                 reply.add_done_callback(partial(self._receive, address))
-            await asyncio.sleep(self._probe_interval_s)
+            await sleep_to_tick(self._probe_interval_s)
 
     @property
     def _probe_interval_s(self) -> float:
