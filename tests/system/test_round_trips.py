@@ -1,17 +1,20 @@
-"""The budgets of round trips to Redis. A proxy counts them."""
+"""The budgets of round trips to Redis and to a worker. A proxy counts them."""
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
 
 import pytest
 from aiokafka import AIOKafkaProducer, TopicPartition
 
 from redbroker import Consumer, Producer, RedBroker
+from redbroker.base.background import TaskSet
 from tests.support.rewriting_proxy import Proxy, proxy_to
-from tests.support.servers import Server
+from tests.support.servers import Server, free_port
 from tests.support.worker_process import WorkerProcess
 
 
@@ -19,6 +22,34 @@ from tests.support.worker_process import WorkerProcess
 async def proxy(valkey: Server) -> AsyncIterator[Proxy]:
     async with proxy_to(valkey) as proxy:
         yield proxy
+
+
+@contextlib.asynccontextmanager
+async def worker_behind(proxy: Proxy) -> AsyncIterator[str]:
+    """Run a worker, and yield its URL. `proxy` counts the round trips to the worker, too."""
+    relays = TaskSet()
+
+    async def relay(reader: asyncio.StreamReader, target: asyncio.StreamWriter, write: Callable[[bytes], None]) -> None:
+        with contextlib.closing(target), contextlib.suppress(OSError):
+            while data := await reader.read(1 << 18):
+                write(data)
+
+    async def connect(requests: asyncio.StreamReader, client: asyncio.StreamWriter) -> None:
+        responses, upstream = await asyncio.open_connection("127.0.0.1", worker_port)
+        relays.start(relay(requests, upstream, upstream.write))
+        relays.start(relay(responses, client, partial(proxy.reply, client)))
+
+    worker_port = free_port()
+    server = await asyncio.start_server(connect, "127.0.0.1", 0)
+    address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    worker = WorkerProcess(proxy.url, listeners=f"main=plaintext://127.0.0.1:{worker_port},advertise={address}")
+    try:
+        await asyncio.to_thread(worker.wait_ready)  # the proxy needs this event loop
+        yield f"kafka://{address}"
+    finally:
+        server.close()
+        relays.cancel()
+        await asyncio.to_thread(worker.stop)
 
 
 async def check_budget(proxy: Proxy, budget: int, action: Callable[[], Awaitable[object]]) -> None:
@@ -61,6 +92,29 @@ async def test_the_result_of_a_job_arrives_after_four_round_trips(proxy: Proxy) 
 
     async with app:
         await check_budget(proxy, 4, call)
+
+
+async def test_through_a_worker_the_result_of_a_job_arrives_after_eight_round_trips(proxy: Proxy) -> None:
+    async def greet() -> str:
+        return "good morning"
+
+    async def call() -> None:
+        assert await (await sent_greet.send()).result() == "good morning"
+
+    async def fetch_result() -> None:
+        assert await finished.result() == "good morning"
+
+    async with worker_behind(proxy) as url:
+        service = RedBroker(url)
+        service.queue("q").function(result=True)(greet)
+        sender = RedBroker(url)
+        sent_greet = sender.queue("q").function(result=True)(greet)
+        async with service, sender.sending():
+            await check_budget(proxy, 8, call)
+            # The sender alone needs seven of them, however soon the job runs.
+            await check_budget(proxy, 5, sent_greet.send)
+            finished = await sent_greet.send()
+            await check_budget(proxy, 2, fetch_result)
 
 
 async def test_the_result_of_a_handler_arrives_after_two_round_trips(proxy: Proxy) -> None:
