@@ -30,7 +30,8 @@ async def connection(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIt
     read_configs = RemoteTopics._read_configs
 
     async def hide(topics: RemoteTopics, names: Any) -> dict[str, TopicConfigs]:
-        return await read_configs(topics, names) | {"invoices": TopicConfigs({}, HIDDEN_CONFIGS)}
+        hidden = dict.fromkeys(["invoices", "letters"], TopicConfigs({}, HIDDEN_CONFIGS))
+        return await read_configs(topics, names) | hidden
 
     monkeypatch.setattr(RemoteTopics, "_read_configs", hide)
     redirect(monkeypatch, valkey, None)
@@ -170,6 +171,65 @@ async def test_a_rejected_result_fails_only_its_own_record(
     if exactly_once:
         assert sorted(await read_keys(connection, "receipts")) == accepted
     assert await get_committed_offset(connection) == len(sizes)
+
+
+REJECTED_JOBS: dict[str, dict[str, Any]] = {
+    "headers": {"value": b"", "delay": "1ms", "headers": [("name", b"")] * 1_001},
+    "size": {"value": bytes(TOO_LARGE), "delay": "1ms"},
+}
+
+
+def build_job_service(connection: Connection, fault: str, jobs_run: list[bytes], **options: Any) -> RedBroker:
+    """Each order sends a delayed job with its key. For the order `TOO_LARGE`, it is one of `REJECTED_JOBS`."""
+    app = RedBroker(connection)
+    letters = app.queue("letters", partitions=1)
+    subscribe = app.topic("orders", value=int).subscribe(group="billing", exactly_once=True, **options)
+
+    @letters.worker
+    async def post(value: bytes) -> None:
+        jobs_run.append(value)
+
+    async def send_jobs(size: int, key: bytes) -> None:
+        if size != TOO_LARGE or fault == "headers":  # this fault is found at once, so the other job is discarded
+            await letters.send(key, delay="1ms")
+        if size == TOO_LARGE:
+            await letters.send(**REJECTED_JOBS[fault])
+
+    async def bill(size: int, ctx: Context) -> None:
+        await send_jobs(size, ctx.key)
+
+    async def bill_all(sizes: list[int], ctx: BatchContext) -> None:
+        for size, record in zip(sizes, ctx.records, strict=True):
+            with record:
+                await send_jobs(size, record.key)
+
+    subscribe(bill_all if "batch" in options else bill)
+    return app
+
+
+@pytest.mark.parametrize("fault", REJECTED_JOBS)
+@pytest.mark.parametrize("options", [{}, {"batch": 4}, {"retry": Retry(attempts=2, backoff_s=0.1)}], ids=str)
+async def test_a_rejected_job_fails_only_its_own_record(
+    connection: Connection, fault: str, options: dict[str, Any]
+) -> None:
+    await connection.engine.topics.create("letters", 1, {"max.message.bytes": LIMIT})
+    await send_orders(connection, [1, TOO_LARGE, TOO_LARGE, 1, 1, TOO_LARGE, 1])
+    jobs_run: list[bytes] = []
+    async with build_job_service(connection, fault, jobs_run, dlq="dead", **options) as app:
+        await until(lambda: app.health()["subscriptions"][0]["dead"] == 3, 30)
+        await asyncio.sleep(5)
+        assert app.health()["healthy"]
+    assert sorted(map(int, jobs_run)) == [0, 3, 4, 6]
+    assert sorted(await read_keys(connection, "dead")) == [1, 2, 5]
+    assert await get_committed_offset(connection) == 7
+
+
+async def test_without_a_dead_letter_topic_a_subscription_stops_at_a_rejected_job(connection: Connection) -> None:
+    await connection.engine.topics.create("letters", 1, {"max.message.bytes": LIMIT})
+    await send_orders(connection, [1, 1, TOO_LARGE, 1])
+    async with build_job_service(connection, "size", []) as app:
+        await until(lambda: not app.health()["healthy"], 30)
+    assert await get_committed_offset(connection) == 2
 
 
 @pytest.mark.parametrize(("options", "stop_offset"), [({}, 3), ({"batch": 2}, 2)], ids=str)

@@ -55,7 +55,8 @@ class SendingContext:
         In a thread pool of your own, submit `contextvars.copy_context().run` with the function. A `Producer` of your
         own is not part of the transaction. A task that continues after the handler cannot send in it. Jobs with
         `delay=`, `at=` or `unique=` are stored right before it. If the process dies in between, the next attempt
-        recognises them, unless they have been due for two minutes: then they run twice.
+        recognises them, unless they have been due for two minutes: then they run twice. They also stay stored if a
+        broker then rejects another job or record of the handler, which fails the handled record.
         """
         name = get_topic_name(topic) if self.app is None else get_topic_name(topic, self.app)
         return await self._send(name, value, key=key, headers=headers)

@@ -101,19 +101,22 @@ class BatchResults(Results):
         """
         errors = {}
         for record, results in self._results_by_record.items():
-            if results is not None and (error := rejected.find_error(results.records)):
+            if results is not None and (error := results.find_error(rejected)):
                 errors[record] = error
-        withdrawn: list[EncodedRecord] = []
+        withdrawn: list[Results] = []
         batch_error = rejected.find_error(self.records) or next(iter(errors.values()), None)
         if self.records and batch_error is not None:
             errors = {record: errors.get(record, batch_error) for record in self._batch if record.error is None}
-            withdrawn += self.records
+            withdrawn.append(self)
         for record, error in errors.items():
             record.error = error
-            withdrawn += self.results_of(record).records
-        withdrawn_ids = set(map(id, withdrawn))
+            withdrawn.append(self.results_of(record))
+        withdrawn_ids: set[int] = set()
+        for results in withdrawn:
+            withdrawn_ids.update(map(id, results.records), map(id, results.jobs))
         buffered = self._buffer.results_of(self._batch[-1].record)
         buffered.records = [result for result in buffered.records if id(result) not in withdrawn_ids]
+        buffered.jobs = [job for job in buffered.jobs if id(job) not in withdrawn_ids]
         return list(errors)
 
     def _results_of_current_block(self) -> Results | None:

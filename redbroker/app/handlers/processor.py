@@ -195,7 +195,7 @@ class RecordProcessor:
         With `keep_order` it has no further attempt, because later records of its key may have run.
         """
         assert self._buffer is not None
-        error = rejected.find_error(results.records)
+        error = results.find_error(rejected)
         assert error is not None
         subscription = self._subscription
         self._buffer.begin(record)

@@ -87,12 +87,17 @@ def check_job_options(
     return CheckedOptions(topic, key, user_headers, start, unique or "", keep_ms)
 
 
-def check_waiting_job(record: EncodedRecord | ProducerRecord, unique: str) -> None:
-    """Raise DeliveryError if Redis would reject a delayed or unique job. Log a warning if only a worker would.
+def check_waiting_job(record: EncodedRecord | ProducerRecord, unique: str, *, through_worker: bool = False) -> None:
+    """Raise DeliveryError if a delayed or unique job would be rejected: by Redis, or with `through_worker` by a worker.
+
+    Without `through_worker`, only log a warning if a worker would reject it.
 
     The job may be stored much later, by a transaction or the outbox. Then its sender would not learn of the error.
     """
-    if error := find_unique_key_error(unique):
+    error = find_unique_key_error(unique)
+    if error is None and through_worker:
+        error = find_worker_error(len(record.headers))
+    if error is not None:
         rejected_record = ProducerRecord(record.topic, record.value, record.key, record.headers)
         raise DeliveryError(error.code, error.message, rejected_record)
     warn_of_worker_limits(record)

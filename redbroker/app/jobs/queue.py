@@ -37,7 +37,7 @@ from redbroker.app.jobs.declaration import FunctionDeclaration
 from redbroker.app.jobs.job_results import find_result_type
 from redbroker.app.jobs.plain import build_unsupported_error, check_limits_supported, prepare_kafka_group
 from redbroker.app.jobs.sent_job import SentJob
-from redbroker.app.jobs.stores import has_only_kafka_apis
+from redbroker.app.jobs.stores import has_only_kafka_apis, uses_workers
 from redbroker.app.jobs.waiting_jobs import WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
 from redbroker.app.sending.handler_call import runs_in_app_loop
@@ -338,7 +338,8 @@ class Queue(Generic[V]):
         location = None  # it stays unknown if the job is buffered, and with acks=0
         if start.is_later or unique:  # the job first waits in Redis, outside of the topic
             record = await self.sender.encode(topic, value, key=key, headers=headers)
-            check_waiting_job(record, unique)
+            is_sent_to_worker_later = buffer is not None and uses_workers(self.sender)
+            check_waiting_job(record, unique, through_worker=is_sent_to_worker_later)
             store_job = functools.partial(
                 self._waiting_jobs.add,
                 record,
@@ -351,7 +352,7 @@ class Queue(Generic[V]):
             if buffer is None:
                 location = await store_job()
             else:
-                buffer.add_delayed_job(DelayedJob(record.nbytes, store_job))
+                buffer.add_delayed_job(DelayedJob(record.nbytes, store_job, record))
         else:  # the job is appended to the topic; with `result=`, its first state is stored separately
             sent = await self._append_job(topic, value, key, headers)
             if sent.offset >= 0:

@@ -29,9 +29,14 @@ def get_queue_store(sender: Sender, queue: str) -> QueueStore:
     return cast("RemoteEngine", engine).queue_store(queue, timeout_s)
 
 
+def uses_workers(sender: Sender) -> bool:
+    """Return whether the running app has a `kafka://` URL."""
+    return not isinstance(sender.engine, Engine)
+
+
 def has_only_kafka_apis(sender: Sender, queue: str) -> bool:
     """Return `QueueStore.has_only_kafka_apis`. On Redis, this creates no store, so each send can afford it."""
-    return not isinstance(sender.engine, Engine) and get_queue_store(sender, queue).has_only_kafka_apis
+    return uses_workers(sender) and get_queue_store(sender, queue).has_only_kafka_apis
 
 
 def find_state_master(sender: Sender, job_id: str) -> Address | None:

@@ -9,7 +9,7 @@ are stored, and the next member handles the records again.
 
 Each result is checked against the configs of its topic. But these can change before the commit, and a login may not see
 them. If the topic then rejects a result, the transaction is aborted, the record of that result fails after all, and the
-transaction is repeated.
+transaction is repeated. A delayed job that a worker rejects fails its record in the same way.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbroker.app.retries import History, read_rerun_id
 from redbroker.base.background import cancel_and_wait
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import RECORD_ERRORS, ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.rejected_records import RejectedRecords
+from redbroker.client.errors import DeliveryError
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata, Sent
 from redbroker.engine.shares.delayed import ID_CHARACTERS
 
@@ -62,10 +63,22 @@ class DelayedJob(NamedTuple):
     """A job that waits in Redis for its time, outside of the log.
 
     `nbytes` is the size of its record. `store` writes the job to Redis, and is safe to call more than once.
+    `record` is None if it only writes the status of a job, which cannot be rejected.
     """
 
     nbytes: int
     store: Callable[[], Awaitable[Any]]
+    record: EncodedRecord | None = None
+
+    async def try_to_store(self) -> DeliveryError | None:
+        """Store the job, and return None. If it is rejected, return that error. Other errors are raised."""
+        try:
+            await self.store()
+        except DeliveryError as error:
+            if error.code not in RECORD_ERRORS:
+                raise
+            return error
+        return None
 
 
 class Source(NamedTuple):
@@ -99,7 +112,7 @@ class Results:
 
     def keep_source(self, source: Source) -> None:
         """Keep the handled records until the commit, because a topic may still reject one of these results."""
-        if self.records:
+        if self.records or self.jobs:
             self.source = source
             self._source_bytes = sum(len(record.key or b"") + len(record.value or b"") for record in source.records)
 
@@ -133,10 +146,22 @@ class Results:
         self.jobs.append(job)
 
     async def store_jobs(self) -> None:
-        """Store the delayed jobs in Redis, in chunks, and remove those that are stored from `jobs`."""
+        """Store the delayed jobs in Redis, in chunks, and remove those that are stored from `jobs`.
+
+        Raises `RejectedRecords` after the first chunk in which a job is rejected.
+        """
         while self.jobs:
-            await asyncio.gather(*(job.store() for job in self.jobs[:JOBS_AT_ONCE]))
-            del self.jobs[:JOBS_AT_ONCE]
+            chunk = self.jobs[:JOBS_AT_ONCE]
+            outcomes = await asyncio.gather(*(job.try_to_store() for job in chunk))
+            rejected_jobs = [job for job, error in zip(chunk, outcomes, strict=True) if error is not None]
+            self.jobs[: len(chunk)] = rejected_jobs
+            if rejected_jobs:
+                errors = [error for error in outcomes if error is not None]
+                raise RejectedRecords(errors[0], _list_job_records(rejected_jobs), errors)
+
+    def find_error(self, rejected: RejectedRecords) -> DeliveryError | None:
+        """Return the error of the first of these records and delayed jobs that was rejected; None if none was."""
+        return rejected.find_error(self.records) or rejected.find_error(_list_job_records(self.jobs))
 
     async def send(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> Sent:
         """Encode a record with the types of its topic, and add it. It is stored when the transaction commits."""
@@ -275,7 +300,7 @@ class ResultBuffer:
                 if self._forgotten_count != forgotten_before:  # an offset would be committed without its results
                     raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "A partition was lost during a commit.") from None
                 remaining = self._list_finished(self._limit_to_stops(offsets))
-                if any(rejected.find_error(results.records) for _, _, results in remaining):
+                if any(results.find_error(rejected) for _, _, results in remaining):
                     raise
         if self._stops:
             _, first_error = next(iter(self._stops.values()))
@@ -295,7 +320,7 @@ class ResultBuffer:
     async def _fail_sources(self, finished: list[Finished], rejected: RejectedRecords) -> None:
         """Fail the records whose results were rejected. If that raises, note that their partition stops at them."""
         for partition, offset, results in finished:
-            error = rejected.find_error(results.records)
+            error = results.find_error(rejected)
             source = results.source
             if error is None or source is None or not self._is_buffered(partition, offset, results):
                 continue
@@ -365,6 +390,11 @@ class ResultBuffer:
     async def close(self) -> None:
         """Stop a running commit."""
         await cancel_and_wait(self._committing)
+
+
+def _list_job_records(jobs: Sequence[DelayedJob]) -> list[EncodedRecord]:
+    """Return the records of those delayed jobs that have one."""
+    return [job.record for job in jobs if job.record is not None]
 
 
 def _still_committing_error() -> KafkaError:

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class RejectedRecords(KafkaError):
-    """A transaction was aborted, because topics have rejected some of its records. Without those, it may succeed.
+    """A transaction has failed, because some of its records or jobs were rejected. Without those, it may succeed.
 
     It has the code and message of `first_error`. `errors` has the error of each of `records`, or None.
     """
