@@ -123,7 +123,7 @@ ALL = (
     Measure("handler_single", "handler of single records: orders as dataclasses, one process", RATE),
     Measure("handler_batch", "the same work with batch=500", RATE),
     Measure("handler_batch_gain", "records/s of the batch handler / of the single one", "×", 1, at_least=3),
-    Measure("handler_after_kill", "exactly_once and dlq: records/s after a kill / usual", "×", 2, at_least=0.33),
+    Measure("handler_after_kill", "fast_recovery: records/s after a kill / usual", "×", 2, at_least=0.33),
     Measure("avro_to_json", "app: records/s with Avro / with JSON, the lower of both ways", "×", 2, at_least=0.5),
     Measure("jobs", "job queue: 32 at once", "jobs/s", ratio_at_least=5.0, at_least=20_000, baseline="celery"),
     Measure("jobs_p50", "job queue: from send to start, 200 jobs/s, p50", "ms", 2, baseline="celery"),

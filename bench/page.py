@@ -63,7 +63,7 @@ OTHERS = {
     "job_running_delayed": "app: running delayed jobs that are due, compared with plain jobs",
     "jobs_own_process": "app: jobs in two child processes",
     "handler_batch_gain": "app: a batch handler, compared with a single one",
-    "handler_after_kill": "app: `exactly_once` and `dlq` after a kill, compared with the usual rate",
+    "handler_after_kill": "app: `exactly_once` with `fast_recovery` after a kill, compared with the usual rate",
     "avro_to_json": "app: Avro, compared with JSON",
     "remote_produce_100_ratio": "through a worker: produce, 100 B, compared with aiokafka",
     "remote_produce_1k_ratio": "through a worker: produce, 1 KiB, compared with aiokafka",

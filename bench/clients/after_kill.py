@@ -1,4 +1,4 @@
-"""Compares the first records of a handler with `exactly_once` and `dlq` after a kill with those after a regular stop.
+"""Compares the first records of a handler with `fast_recovery` after a kill with those after a regular stop.
 
 A killed member leaves nothing but the metadata "open" in its commits. So that is stored, and no session has to expire.
 There are several short turns. The first pair is the warm-up, and the result is the median of the others.
@@ -36,7 +36,7 @@ async def time_backlog(storage: str, topic: str, metadata: str) -> float:
     calls_s: list[float] = []
     done = asyncio.Event()
 
-    @app.topic(topic, value=int).subscribe(group=topic, exactly_once=True, to=results, dlq="dead")
+    @app.topic(topic, value=int).subscribe(group=topic, exactly_once=True, to=results, dlq="dead", fast_recovery=True)
     async def handle(number: int) -> int:
         calls_s.append(time.perf_counter())
         if len(calls_s) == COUNTED_OFFSETS:

@@ -63,7 +63,7 @@ def batch_handler(contender: Contender, sizes: Sizes) -> Samples:
 
 
 def after_kill(contender: Contender, sizes: Sizes) -> Samples:
-    """The first records of a handler with `exactly_once` and `dlq`, after a kill and after a regular stop."""
+    """The first records of a handler with `fast_recovery`, after a kill and after a regular stop."""
     found, _ = direct("after_kill", contender)
     return {"handler_after_kill": Sample(found["ratio"])}
 

@@ -312,6 +312,7 @@ class TypedTopic(Generic[K, V]):
         retry: Retry = NEVER,
         dlq: str | None = None,
         delivery_limit: int = 5,
+        fast_recovery: bool = False,
         undecodable: Undecodable | None = None,
         to: str | TypedTopic[Any, Any] | None = None,
         drain_s: Duration = DRAIN_S,
@@ -340,6 +341,8 @@ class TypedTopic(Generic[K, V]):
         dlq              the dead-letter topic for a record whose last attempt fails. Without one, that stops the app
         undecodable      `raise` (stops the app), `skip` (counted) or `dead-letter`, the default with a `dlq`
         delivery_limit   a record goes to the `dlq` after so many members in a row died or lost its partition
+        fast_recovery    with `exactly_once` and `dlq`, handle a backlog after a kill at almost the usual rate. In
+                         return, a record that kills its process may kill one more before it goes to the `dlq`
         to               topic for the handler's results, or its name. They get the key of their record. None as a
                          result sends nothing. With a topic, type checkers report a wrong result
         drain_s          time limit for running handlers when a partition is revoked or the app stops. Then they are
@@ -375,8 +378,8 @@ class TypedTopic(Generic[K, V]):
           The log names the cause. No other record starts until the group has responded.
         - After a process has died, the records that it had run one at a time, to find the one that kills it. The app
           commits before each of the next 1,000 records of the partition, or 11,000 with `keep_order`. That is several
-          times slower. With `exactly_once`, a backlog of quick records shares one such commit. If one of them kills the
-          process, they run one at a time, and only then does `delivery_limit` count. So one more process may die.
+          times slower. With `fast_recovery`, a backlog of quick records shares one such commit. If one of them kills
+          the process, they run one at a time, and only then does `delivery_limit` count.
         """
         options = SubscribeOptions(
             parallel_by_key=parallel_by_key,
@@ -385,6 +388,7 @@ class TypedTopic(Generic[K, V]):
             retry=retry,
             dlq=dlq,
             delivery_limit=delivery_limit,
+            fast_recovery=fast_recovery,
             undecodable=undecodable,
             to=self._check_result_topic(to),
             drain_s=drain_s,

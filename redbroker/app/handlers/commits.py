@@ -14,7 +14,7 @@ Records up to the last one that was delivered before are handled one at a time. 
 again and again, because the commit of its delivery covers the finished records around it.
 
 A batch is not counted, because any of its records may be the faulty one. "open 499:0" marks its last record before the
-handler runs. The next member handles the records up to that one alone, and counts them. With `exactly_once`, a backlog
+handler runs. The next member handles the records up to that one alone, and counts them. With `fast_recovery`, a backlog
 of single records is marked in the same way: see `record_marks.py`.
 
 Each commit has a leader epoch. With it, the next member finds out whether a failover has truncated the log since.

@@ -1,4 +1,4 @@
-"""Decides which records share one commit after a member has died, instead of being counted in a commit each.
+"""The option `fast_recovery`: decides which records share one commit after a member has died, instead of one each.
 
 With `exactly_once`, each commit is a transaction, which takes as long as many quick handlers. So a backlog of quick
 records is marked as a batch is: one commit names its last offset. A mark counts against no record. If the process dies
@@ -6,6 +6,9 @@ again, the next member counts the deliveries up to the mark.
 
 That costs one more process if a marked record is faulty. So the first records, slow ones, and those without a backlog
 are still counted: there a mark would save little.
+
+No rule avoids that cost, which is why this is an option. A mark does not show which of its records ended the member.
+If that death counted against all of them, a record could become a dead letter after fewer deaths than `delivery_limit`.
 """
 
 from __future__ import annotations

@@ -116,14 +116,12 @@ class SubscriptionRunner(Runner, RebalanceListener):
         batch_size = subscription.batch or 1
         keeps_order = subscription.options["retry"].keep_order
         self._orders_by_partition = subscription.options["parallel_by_key"] <= 1 and not keeps_order
-        # With a limit of 1, all records that run when a process dies are dead letters, so no further one may die.
-        may_die_again = subscription.options["delivery_limit"] > 1
         self.commits = SubscriptionCommits(
             self.consumer,
             self._committable_offsets,
             redelivery_lock,
             counts_deliveries=subscription.dlq is not None,
-            marks_records=self.buffer is not None and subscription.batch is None and may_die_again,
+            marks_records=subscription.options["fast_recovery"],
             buffer=self.buffer,
             batch=batch_size,
             ahead_records=AHEAD_RECORDS_MAX if keeps_order else 0,

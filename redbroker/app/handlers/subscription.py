@@ -42,6 +42,7 @@ class CommonOptions(TypedDict, total=False):
     retry: Retry
     dlq: str | None
     delivery_limit: int
+    fast_recovery: bool
     undecodable: Undecodable | None
     drain_s: Duration
     stuck_after_s: Duration
@@ -90,6 +91,7 @@ class Subscription:
         self.batch = self._check_batch(batch)
         self.check_handler()
         self._check_retry_and_dlq()
+        self._check_fast_recovery()
         self._check_inbox()
         self._check_settings()
 
@@ -151,6 +153,20 @@ class Subscription:
         if self.dlq == self.topic.name:
             raise ValueError(
                 f"dlq = {self.dlq!r} is wrong: it is the topic itself, so dead letters would be handled in a loop."
+            )
+
+    def _check_fast_recovery(self) -> None:
+        """Raise if `fast_recovery` is set, but does not fit the other options."""
+        if not self.options["fast_recovery"]:
+            return
+        if not self.options["exactly_once"] or self.dlq is None or self.batch is not None:
+            raise ValueError(
+                "fast_recovery has an effect only with exactly_once and dlq, and without batch. Fix: remove it."
+            )
+        if self.options["delivery_limit"] == 1:
+            raise ValueError(
+                "fast_recovery and delivery_limit=1 cannot be combined: each further process that dies makes dead"
+                " letters of all records that run in it. Fix: raise delivery_limit, or remove fast_recovery."
             )
 
     def _check_inbox(self) -> None:

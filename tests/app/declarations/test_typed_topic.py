@@ -42,6 +42,7 @@ def test_each_option_reaches_the_subscription() -> None:
         "retry": Retry(attempts=5),
         "dlq": "dead",
         "delivery_limit": 6,
+        "fast_recovery": True,
         "undecodable": "skip",
         "to": "invoices",
         "drain_s": 7,

@@ -1,12 +1,13 @@
-"""With `exactly_once`, a backlog after a kill needs few commits, and only a faulty record becomes a dead letter."""
+"""With `fast_recovery`, a backlog after a kill needs few commits, and only a faulty record becomes a dead letter."""
 
 from __future__ import annotations
 
 import asyncio
 import random
 import subprocess
+import sys
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import pytest
@@ -44,6 +45,10 @@ async def store_backlog(connection: Connection, *counts: int, metadata: str = "o
 
 
 def create_app(connection: Connection, handle: Callable[[int], Awaitable[int]], **options: Any) -> RedBroker:
+    return create_plain_app(connection, handle, **{"fast_recovery": True, **options})
+
+
+def create_plain_app(connection: Connection, handle: Callable[[int], Awaitable[int]], **options: Any) -> RedBroker:
     app = RedBroker(connection)
     app.topic("work", value=int).subscribe(group="g", exactly_once=True, to="results", dlq="dead", **options)(handle)
     return app
@@ -110,7 +115,7 @@ async def test_a_backlog_after_a_kill_needs_few_commits(
         pytest.param(40, 0, {"parallel_by_key": 8}, None, id="in parallel"),
         pytest.param(12, 0, {}, 12, id="no backlog"),
         pytest.param(40, 0.5, {}, 40, id="slow"),
-        pytest.param(40, 0, {"delivery_limit": 1}, 40, id="no second delivery"),
+        pytest.param(40, 0, {"fast_recovery": False}, 40, id="without the option"),
     ],
 )
 async def test_a_count_or_a_mark_is_stored_before_each_handler(
@@ -204,13 +209,77 @@ async def test_only_the_faulty_record_is_a_dead_letter(connection: Connection, s
     assert deaths[faulty] <= limit + 1
 
 
+def predict_deaths(kills: Mapping[int, int], limit: int, *, after_kill: bool) -> tuple[Counter[int], list[int]]:
+    """Return how many members each record ends, and the dead letters, by the rule of `delivery_limit`.
+
+    `kills` has, by offset, how many deliveries of a record would end their member. The first death only shows that
+    deliveries must be counted. Each later one counts against the record that was running, and against no other.
+    """
+    deaths = Counter[int]()
+    dead_letters = []
+    uncounted = 0 if after_kill else 1
+    for offset, kill_count in sorted(kills.items()):
+        deaths[offset] = min(kill_count, uncounted + limit)
+        if deaths[offset] == uncounted + limit:
+            dead_letters.append(offset)
+        uncounted = 0
+    return deaths, dead_letters
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("fast_recovery", [False, True])
+@pytest.mark.parametrize("seed", seeds(quick=12, total=150))
+async def test_deaths_and_dead_letters_follow_the_delivery_limit(
+    connection: Connection, seed: int, fast_recovery: bool
+) -> None:
+    """One record ends each member. Two others end about `limit` members, as kills from outside would."""
+    draw = random.Random(seed)
+    count = draw.randint(3, 80)
+    limit = draw.randint(2 if fast_recovery else 1, 4)
+    after_kill = draw.random() < 0.5
+    faulty, *unlucky = draw.sample(range(count), 3)
+    kills = {offset: max(1, limit + draw.randint(-2, 1)) for offset in unlucky}
+    kills[faulty] = sys.maxsize
+    end_offsets = await store_backlog(connection, count, metadata="open" if after_kill else "")
+    deaths = Counter[int]()
+
+    async def handle(offset: int) -> int:
+        if deaths[offset] < kills.get(offset, 0):
+            deaths[offset] += 1
+            await lose_partitions(connection)
+        return offset
+
+    options = {"fast_recovery": True} if fast_recovery else {}
+    async with create_plain_app(connection, handle, delivery_limit=limit, **options):
+        await wait_for_commits(connection, end_offsets)
+    expected_deaths, expected_dead_letters = predict_deaths(kills, limit, after_kill=after_kill)
+    dead_letters = await read_numbers(connection, "dead")
+    if fast_recovery:
+        assert {faulty} <= set(dead_letters) <= set(expected_dead_letters)
+        assert all(deaths[offset] <= expected_deaths[offset] + 1 for offset in kills)
+    else:
+        assert (deaths, dead_letters) == (expected_deaths, expected_dead_letters)
+    assert await read_numbers(connection, "results") == sorted(set(range(count)) - set(dead_letters))
+
+
+@pytest.mark.parametrize(
+    "options", [{"exactly_once": False}, {"dlq": None}, {"batch": 10}, {"delivery_limit": 1}], ids=str
+)
+def test_fast_recovery_is_rejected_where_it_does_not_fit(options: dict[str, Any]) -> None:
+    options = {"exactly_once": True, "dlq": "dead", **options}
+    with pytest.raises(ValueError, match="fast_recovery"):
+        RedBroker().topic("work").subscribe(group="g", fast_recovery=True, **options)(lambda value: None)
+
+
 SERVICE = """
 import os, sys
 from redbroker import RedBroker
 
 app = RedBroker(sys.argv[1], session_timeout_ms=1_000, heartbeat_interval_ms=100)
 
-@app.topic("work", value=int).subscribe(group="g", exactly_once=True, to="results", dlq="dead", delivery_limit=2)
+work = app.topic("work", value=int)
+
+@work.subscribe(group="g", exactly_once=True, to="results", dlq="dead", delivery_limit=2, fast_recovery=True)
 async def handle(number: int) -> int:
     if number == 30:
         os.kill(os.getpid(), 9)
