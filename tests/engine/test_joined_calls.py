@@ -132,3 +132,17 @@ async def test_a_cluster_gets_a_call_for_each_slot(cluster: Cluster, monkeypatch
         assert [sent.is_joined for sent in scripts] == [True] * 4
         for key in keys:
             assert await storage.call(key, "DEL", key) == 1
+
+
+async def test_one_removal_lets_all_joined_calls_write_to_a_full_redis(valkey: Server) -> None:
+    async with opened(valkey.url) as storage:
+        calls = JoinedCalls(storage)
+        await storage.call(b"taken", "HSET", b"taken", "queue", "another")  # its call returns before any write
+        valkey.command("CONFIG", "RESETSTAT")
+        valkey.command("CONFIG", "SET", "maxmemory", "1")
+        try:
+            futures = [calls.run("register_job", (key,), ("q", "{}", 60_000, 0)) for key in (b"taken", b"a", b"b")]
+            assert await asyncio.gather(*futures) == [0, 1, 1]
+        finally:
+            valkey.command("CONFIG", "SET", "maxmemory", "0")
+    assert b"cmdstat_hdel:calls=1," in valkey.command("INFO", "commandstats")

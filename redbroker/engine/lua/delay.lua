@@ -21,6 +21,7 @@ local NUMBERS = 2147483648 -- so many fit in a batch
 local SAMPLES = 5 -- for each new unique key, a call looks at up to so many others, and deletes those that are free
 local SAMPLES_AT_ONCE = 25
 local FIELDS = 5 -- the arguments of one record
+local ID_POSITION, UNIQUE_KEY_POSITION = 1, 4 -- among them
 
 local stored_topic_id, local_start, first_offset, stored_delays =
   unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'delays'))
@@ -43,13 +44,25 @@ local function add_pair(list, first, second)
   list[length + 1], list[length + 2] = first, second
 end
 
+-- Returns an entry of a hash, or false, for each record. The argument of the record at `position` names the entry.
+local function load_entries(hash, position)
+  local names = {}
+  for i = REST + position - 1, #ARGV, FIELDS do names[#names + 1] = ARGV[i] end
+  if #names == 0 then return {} end
+  return redis.call('HMGET', hash, unpack(names))
+end
+
+local stored_batches = load_entries(delayed_batches, ID_POSITION)
+local unique_entries -- read when the first record with a unique key needs them
+
 -- Collects a record, unless it is stored already or its unique key is taken. Returns the id for the reply.
-local function add_record(id, due_ms, delay_ms, unique_key, batch)
+local function add_record(index, id, due_ms, delay_ms, unique_key, batch)
   if new_members[id] then return id end
-  if is_done(delayed, id) or redis.call('HEXISTS', delayed_batches, id) == 1 then return id end
+  if is_done(delayed, id) or stored_batches[index] then return id end
   if unique_key ~= '' then
     if new_owners[unique_key] then return new_owners[unique_key] end
-    local entry = redis.call('HGET', unique, unique_key)
+    unique_entries = unique_entries or load_entries(unique, UNIQUE_KEY_POSITION)
+    local entry = unique_entries[index]
     if entry then
       local other_id, offset = string.match(entry, '^(%S+) (%-?%d+)')
       local is_taken = other_id and other_id ~= ended_id and (other_id == id or not is_free(tonumber(offset)))
@@ -82,7 +95,8 @@ end
 
 local ids = {}
 for position = REST, #ARGV, FIELDS do
-  ids[#ids + 1] = add_record(unpack(ARGV, position, position + FIELDS - 1))
+  local index = #ids + 1
+  ids[index] = add_record(index, unpack(ARGV, position, position + FIELDS - 1))
 end
 if next(new_members) == nil then
   write_for_wait(unique) -- not earlier: after it, a full Redis would accept new records

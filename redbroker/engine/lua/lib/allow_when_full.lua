@@ -2,5 +2,11 @@
 -- little.
 --
 -- Redis checks memory (OOM) only at the first write of a script, and never for a removal. This removal removes
--- nothing.
-local function allow_when_full(hash) redis.call('HDEL', hash, '') end
+-- nothing. Joined calls are one script, so they need it only once.
+local is_allowed_when_full = false
+
+local function allow_when_full(hash)
+  if is_allowed_when_full then return end
+  redis.call('HDEL', hash, '')
+  is_allowed_when_full = true
+end
