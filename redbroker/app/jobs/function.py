@@ -46,8 +46,9 @@ class FunctionSender(Generic[P, R]):
         self.queue = queue
         self.signature = signature
         self._options = options
+        blocking_queue = BlockingQueue(queue, queue.sender)
         # `blocking` always returns this object, so that the tests of users can patch it.
-        self._blocking = BlockingFunction[P, R](BlockingQueue(queue, queue.sender), signature, options)
+        self._blocking: BlockingFunction[P, R] = BlockingFunction(blocking_queue, signature, options)
 
     @mark_as_async
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, SentJob[R]]:

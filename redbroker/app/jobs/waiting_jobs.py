@@ -31,7 +31,8 @@ from redbroker.jobs.redis_store import RedisStore
 from redbroker.jobs.repeated import BACKOFF_S, call_with_retries
 from redbroker.jobs.timetable import encode_timetable
 from redbroker.wire.partitioner import choose_partition
-from redbroker.wire.records import Record, build_batch
+from redbroker.wire.record_set import append_record
+from redbroker.wire.records import build_batch_from_payload
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
@@ -300,4 +301,6 @@ def choose_job_partition(record: NewRecord, key: bytes | None, partition_count: 
 
 def build_job_batch(record: EncodedRecord, timestamp_ms: int) -> bytes:
     """Return a record batch that has only this job."""
-    return build_batch([Record(0, timestamp_ms, record.key, record.value, record.headers)])
+    payload = bytearray()
+    append_record(payload, delta_ms=0, offset_delta=0, key=record.key, value=record.value, headers=record.headers)
+    return build_batch_from_payload(payload, count=1, last_delta=0, first_ms=timestamp_ms, max_ms=timestamp_ms)

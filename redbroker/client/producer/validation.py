@@ -44,13 +44,9 @@ def encode_record(
         part = "headers"
         pairs = headers.items() if isinstance(headers, Mapping) else headers or ()
         # `name + ""` raises TypeError unless the name is a str.
-        encoded_headers = tuple((name + "", _encode(header, encoder=None)) for name, header in pairs)
-        nbytes = (
-            RECORD_OVERHEAD_BYTES
-            + len(encoded_value or b"")
-            + len(encoded_key or b"")
-            + measure_headers(encoded_headers)
-        )
+        encoded_headers = [(name + "", _encode(header, encoder=None)) for name, header in pairs]
+        nbytes = RECORD_OVERHEAD_BYTES + len(encoded_value or b"") + len(encoded_key or b"")
+        nbytes += measure_headers(encoded_headers)
     except Exception as error:
         record = ProducerRecord(topic, value, key, headers)
         has_wrong_header_type = part == "headers" and not isinstance(error, UnicodeError)
@@ -58,12 +54,15 @@ def encode_record(
         raise SerializationError(
             ErrorCode.INVALID_RECORD, f"The {part} of a record for {topic} could not be encoded: {reason}", record
         ) from error
-    return encoded_key, encoded_value, encoded_headers, nbytes
+    return encoded_key, encoded_value, tuple(encoded_headers), nbytes
 
 
 def measure_headers(headers: Sequence[tuple[str, bytes | None]]) -> int:
     """Return the most bytes that headers can take in a batch."""
-    return sum(HEADER_OVERHEAD_BYTES + len(name.encode()) + len(header or b"") for name, header in headers)
+    nbytes = 0
+    for name, header in headers:  # this runs for each record, and `sum` with a generator takes twice as long
+        nbytes += HEADER_OVERHEAD_BYTES + len(name.encode()) + len(header or b"")
+    return nbytes
 
 
 def _encode(value: Any, encoder: Encoder | None) -> bytes | None:

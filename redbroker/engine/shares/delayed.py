@@ -11,7 +11,7 @@ Records that are appended again and again are in schedules.py.
 
 from __future__ import annotations
 
-import secrets
+import os
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING, Literal, NamedTuple
@@ -88,7 +88,7 @@ RecordState = Literal["waiting", "unfinished", "cancelled", "deleted", "finished
 
 def new_id() -> str:
     """Return a random id for a new record."""
-    return secrets.token_hex(ID_CHARACTERS // 2)
+    return os.urandom(ID_CHARACTERS // 2).hex()
 
 
 def make_lookup_key(id: str) -> str:
