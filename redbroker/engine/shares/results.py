@@ -49,6 +49,10 @@ CHECK_S = 1.0
 CHECK_S_MAX = 5.0
 """When `wait` first asks whether a result can still come. The interval then doubles, up to the maximum."""
 RETRY_S = 0.2
+BEGUN = 0
+"""The reply of begin_job.lua for an attempt that may run."""
+STORED = 1
+"""The reply of store_result.lua if nothing is left to do."""
 CANCELLED = 1
 """The reply of begin_job.lua and change_job.lua for a job that was cancelled."""
 OTHER_QUEUE = -1
@@ -91,6 +95,12 @@ def parse_notified_result(message: bytes) -> bytes | None:
     if not message.startswith(b"="):
         return None
     return message.replace(b"\x01", b" ")  # store_result.lua sends spaces as the byte 1
+
+
+def build_delivery_args(delivery: JobDelivery, *, only_if_open: bool) -> tuple[str, str, str, int]:
+    """Return `record`, `digest`, `holder` and `verified` of lib/job_delivery.lua for an unverified delivery."""
+    check = ONLY_IF_OPEN if only_if_open else UNVERIFIED
+    return delivery.record_name, delivery.digest, f"{delivery.attempt} {delivery.member}", check
 
 
 async def no_substitute() -> None:
@@ -242,6 +252,13 @@ class Results:
         """
         # A cancellation must not expire while it waits for replicas, so `keep_ms` applies only after that.
         args = attempt, lock_ms, UNFINISHED_MS, UNFINISHED_MS, if_cancelled
+        if delivery is not None and not delivery.is_overdue:
+            # This runs for each job, so the usual case bypasses `_change_for`. Others repeat the call there.
+            key = self._job_key(job_id)
+            held = self._expiry.track_expiry(key, UNFINISHED_MS)
+            script_args = queue, *build_delivery_args(delivery, only_if_open=only_if_open), *args, held
+            if await self._calls.run("begin_job", (key,), script_args) == BEGUN:
+                return True
         reply = await self._change_for(delivery, job_id, queue, Change("begin_job", args, only_if_open=only_if_open))
         if reply == CANCELLED:
             await self._confirm_cancellation(job_id, queue, topic=queue if delivery is None else delivery.topic)
@@ -309,6 +326,24 @@ class Results:
         Only a call with a `delivery` can use `only_if_open`, which can raise NotOpenError.
         """
         args = value, keep_ms, int(cancelled), if_cancelled
+        if delivery is not None and not delivery.is_overdue and topic:
+            # This runs for each job, so the usual case bypasses `_change_for`. Others repeat the call there.
+            key = self._job_key(job_id)
+            held = self._expiry.track_expiry(key, keep_ms)
+            script_args = queue, *build_delivery_args(delivery, only_if_open=only_if_open), *args, held
+            replicas = self._count_required_replicas(topic, key)
+            reply, acked = await self._calls.run_acked(
+                "store_result",
+                (key,),
+                script_args,
+                replicas=replicas,
+                timeout_ms=self._timeout_ms,
+                data_bytes=len(value),
+            )
+            if acked < replicas:
+                raise self._build_unconfirmed_error(job_id, topic, acked, replicas)
+            if reply == STORED:
+                return
         change = Change("store_result", args, topic, keep_ms=keep_ms, data_bytes=len(value), only_if_open=only_if_open)
         await self._change_for(delivery, job_id, queue, change)
 
@@ -449,13 +484,11 @@ class Results:
         """
         if delivery is None:
             return int(await self._change(job_id, queue, NO_DELIVERY, change))
-        record_name = delivery.record_name
-        holder = f"{delivery.attempt} {delivery.member}"
         if delivery.is_overdue and not await self._has_lock(delivery, queue, change, is_required=requires_lock):
             job = await self.read(job_id, brief=True, queue=queue)
             return int(job is not None and job.cancel)
-        check = ONLY_IF_OPEN if change.only_if_open else UNVERIFIED
-        reply = await self._change(job_id, queue, (record_name, delivery.digest, holder, check), change)
+        delivery_args = build_delivery_args(delivery, only_if_open=change.only_if_open)
+        reply = await self._change(job_id, queue, delivery_args, change)
         if reply == NOT_OPEN:
             raise NotOpenError
         if isinstance(reply, list):  # the state alone does not decide
@@ -465,7 +498,7 @@ class Results:
             if not await self._deliveries.is_of_job(delivery, job_id, queue, record=record, sent=sent):
                 self._warn_of_copy(delivery, job_id)
                 return 1 if is_cancelled else OTHER_JOB
-            reply = await self._change(job_id, queue, (record_name, delivery.digest, holder, VERIFIED), change)
+            reply = await self._change(job_id, queue, (*delivery_args[:-1], VERIFIED), change)
         if reply == OTHER_JOB:
             self._warn_of_copy(delivery, job_id)
         return int(reply)
@@ -502,17 +535,25 @@ class Results:
         args = *first_args, *change.args, held, *change.fields
         if not change.topic:
             return await self._calls.run(change.operation, (key,), args, data_bytes=change.data_bytes)
-        job_topic = self._find_topic(change.topic)
-        slot = key_slot(key)
-        replicas = self._durability.required_copies(job_topic, slot) - 1
+        replicas = self._count_required_replicas(change.topic, key)
         reply, acked = await self._calls.run_acked(
             change.operation, (key,), args, replicas=replicas, timeout_ms=self._timeout_ms, data_bytes=change.data_bytes
         )
         if acked < replicas:
-            advice = self._durability.format_copies_advice(job_topic, slot) or "."
-            problem = f"only {acked} of {replicas} replicas confirmed it in time{advice}"
-            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"Job {job_id}: the change is stored, but {problem}")
+            raise self._build_unconfirmed_error(job_id, change.topic, acked, replicas)
         return reply
+
+    def _count_required_replicas(self, topic: str, key: bytes) -> int:
+        """Return for how many replicas a change of `key` waits, by the rule for acks=all in `topic`."""
+        slot = key_slot(key) if self._storage.cluster else 0
+        return self._durability.required_copies(self._find_topic(topic), slot) - 1
+
+    def _build_unconfirmed_error(self, job_id: str, topic: str, acked: int, replicas: int) -> KafkaError:
+        """Return the error for a change that only `acked` of the required `replicas` have confirmed."""
+        slot = key_slot(self._job_key(job_id))
+        advice = self._durability.format_copies_advice(self._find_topic(topic), slot) or "."
+        problem = f"only {acked} of {replicas} replicas confirmed it in time{advice}"
+        return KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"Job {job_id}: the change is stored, but {problem}")
 
     def _job_key(self, job_id: str) -> bytes:
         return ResultKeys(self._prefix, job_id).result

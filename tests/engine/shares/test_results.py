@@ -10,6 +10,7 @@ import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
+from redbroker.engine.shares.deliveries import JobDelivery
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.repeated import call_with_retries
 from redbroker.settings.config import Settings
@@ -77,6 +78,22 @@ async def test_a_job_is_skipped_only_when_the_replicas_have_its_cancellation() -
             assert await begin("j1") is False
             assert replica.command("HGET", "rb:{r:j1}:result", "cancel") is not None
             assert 0 < master.command("PTTL", "rb:{r:j1}:result") <= 60_000
+
+
+async def test_the_result_of_a_delivery_waits_for_the_copies_of_its_queue() -> None:
+    with a_master() as (master, replica):
+        async with Engine.open(Settings(storage_url=master.url, replicas=1)) as engine:
+            results = engine.results
+            delivery = JobDelivery("safe", partition=0, offset=0, digest="ab", member="ann", attempt=1)
+            await results.begin("j1", "safe", 1, lock_ms=60_000, keep_ms=60_000, if_cancelled=b"!", delivery=delivery)
+            store = partial(results.store, "j1", b"=1", topic="safe", queue="safe", delivery=delivery)
+            timeout_ms = results._timeout_ms
+            results._timeout_ms = 100
+            with paused(replica):
+                assert await error_of(store()) is ErrorCode.REQUEST_TIMED_OUT
+            results._timeout_ms = timeout_ms
+            await store()
+            assert replica.command("HGET", "rb:{r:j1}:result", "value") is not None
 
 
 async def test_a_job_runs_if_its_cancellation_is_lost_before_the_replicas_have_it(
