@@ -69,6 +69,8 @@ class CancelledJobs:
         )
         if not await self._results.note(job_id, queue, is_failing=True, delivery=delivery):
             return False
+        # The job is finished without a dead letter. So a failover must not lose its cancellation any more.
+        await self._results.confirm_cancellation(job_id, queue, topic=topic.name)
         keep_ms = orjson.loads(job.sent or b"{}").get("keep_ms", TTL_MS)
         await self._results.store(job_id, b"", keep_ms, queue=queue, delivery=delivery)
         return True

@@ -261,7 +261,7 @@ class Results:
                 return True
         reply = await self._change_for(delivery, job_id, queue, Change("begin_job", args, only_if_open=only_if_open))
         if reply == CANCELLED:
-            await self._confirm_cancellation(job_id, queue, topic=queue if delivery is None else delivery.topic)
+            await self.confirm_cancellation(job_id, queue, topic=queue if delivery is None else delivery.topic)
             args = attempt, lock_ms, UNFINISHED_MS, keep_ms, if_cancelled
             change = Change("begin_job", args, only_if_open=only_if_open)
             reply = await self._change_for(delivery, job_id, queue, change)
@@ -269,7 +269,7 @@ class Results:
             return "copy"
         return not reply
 
-    async def _confirm_cancellation(self, job_id: str, queue: str, *, topic: str) -> None:
+    async def confirm_cancellation(self, job_id: str, queue: str, *, topic: str) -> None:
         """Wait until as many copies have the cancellation of a job as acks=all requires in `topic`.
 
         Raises REQUEST_TIMED_OUT, which is retriable, if too few have it, or if it is lost.
