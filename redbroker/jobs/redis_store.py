@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from redbroker.base.durations import JOB_WAIT_MS_MAX
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import value_or_raise
 from redbroker.engine.log.log import Read, gather_results
@@ -26,7 +27,7 @@ from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.store import KEEP_LOCK, split_waiting_jobs
 from redbroker.jobs.timetable import clean_timetable, find_next_time_ms, split_timetable
 from redbroker.wire.record_set import count_headers
-from redbroker.wire.records import HEADER_BYTES, iter_records, read_header
+from redbroker.wire.records import HEADER_BYTES, Record, iter_records, read_header
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -115,11 +116,34 @@ class RedisStore:
                 await self.cancel(topic, number, stored_id, offset=NO_OFFSET, unique=record.unique, keep_ms=keep_ms)
             [stored_id] = await self._delayed.add_many(topic, number, self._queue, [record], ended=stored_id)
             other_job = await self._load_other_job(record.id, stored_id)
+        if other_job is None and stored_id != record.id:
+            await self._ensure_status(RecordLocation(topic, number, stored_id, NO_OFFSET, record.unique), record)
         if self._changes.belongs_to_queue(other_job):
             return stored_id
         # The state under `stored_id` belongs to a job of another queue. This queue's job has its state under a second
         # id, which is derived from the first one and the queue.
         return second_id(stored_id, self._queue)
+
+    async def _ensure_status(self, location: RecordLocation, duplicate: NewRecord) -> None:
+        """Store an empty state for the job at `location`, if both that job and its duplicate have `result=`.
+
+        The sender of that job stores the state after the job, and can die in between. The sender of the duplicate gets
+        the job's id now, and must find a status under it. The first sender can still add its description.
+        """
+        duplicate_job = decode_single_job(duplicate.batch)
+        if duplicate_job is None or not wants_result(duplicate_job):
+            return
+        for _ in range(2):  # the job can move into the log between the two reads, but only once
+            status, offset = await self._delayed.find(location, self._queue)
+            if status not in ("waiting", "unfinished"):
+                return
+            job = await self._load_unique_job(location, offset)
+            if job is not None:
+                break
+        if job is not None and wants_result(job):
+            now_ms = await self._delayed.now_ms(location.topic)
+            delay_ms = min(max(0, job.timestamp - now_ms), JOB_WAIT_MS_MAX)  # the timestamp is the due time
+            await self._results.note(location.id, self._queue, delay_ms=delay_ms)
 
     async def _load_other_job(self, new_job_id: str, stored_id: str) -> StoredJob | None:
         """Load the state of the job that has the unique key, `stored_id`, if that is another job than the new one.
@@ -199,6 +223,11 @@ class RedisStore:
 
     async def _stores_result(self, location: RecordLocation, offset: int) -> bool:
         """Return whether a job with a unique key was sent with `result=`. If that is unclear, return True."""
+        job = await self._load_unique_job(location, offset)
+        return job is None or wants_result(job)
+
+    async def _load_unique_job(self, location: RecordLocation, offset: int) -> Record | None:
+        """Return the record of a job with a unique key, or None if it has just ended or moved."""
         if offset < 0:
             batch = await self._delayed.load_waiting_batch(location)
         else:
@@ -207,13 +236,7 @@ class RedisStore:
             [result] = await self._engine.log.read([read], max_bytes=one_batch_bytes)
             batches = value_or_raise(result).batches
             batch = batches[0].batch if batches else None
-        if batch is None:
-            return True  # it has just ended or moved
-        header = read_header(batch)
-        # A job with a unique key has a small, uncompressed batch of its own. Others are not worth decoding.
-        if header.count > 1 or header.codec or count_headers(batch[HEADER_BYTES:]) > HEADERS_MAX:
-            return True
-        return any(map(wants_result, iter_records(batch)))
+        return None if batch is None else decode_single_job(batch)
 
     async def cancel(self, topic: Topic | None, number: int, id: str, offset: int, unique: str, keep_ms: int) -> bool:
         """Cancel a job with `result=`, or notify the process that runs it. Return False if it has ended."""
@@ -441,3 +464,14 @@ class RedisStore:
 
     async def delete_finished(self, topic: Topic, partition: int, keep_ms: int, now_ms: int) -> None:
         await self._engine.janitor.finished_jobs.delete(topic, partition, self._queue, keep_ms, now_ms)
+
+
+def decode_single_job(batch: bytes | memoryview) -> Record | None:
+    """Return the record in the batch of a job with a unique key, or None if it is another kind of batch.
+
+    Such a job has a small, uncompressed batch of its own. Others are not worth decoding.
+    """
+    header = read_header(batch)
+    if header.count > 1 or header.codec or count_headers(batch[HEADER_BYTES:]) > HEADERS_MAX:
+        return None
+    return next(iter_records(batch), None)

@@ -6,8 +6,10 @@ from typing import Any
 import pytest
 
 from redbroker import JobError, KafkaError, RedBroker
+from redbroker.app.jobs.waiting_jobs import WaitingJobs
 from redbroker.base.errors import ErrorCode
 from redbroker.jobs.redis_store import RedisStore
+from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 
 WARNING = "a job of title was not stored, because a job of size had its unique key"
@@ -79,3 +81,50 @@ async def test_the_error_for_a_missing_result_names_both_causes(valkey: Server, 
         with pytest.raises(JobError, match="earlier job with its unique key may have been sent without") as error:
             await duplicate.result()
     assert "duration in result=" in str(error.value) or "its result has expired" in str(error.value)
+
+
+@pytest.mark.parametrize("through_worker", [False, True])
+@pytest.mark.parametrize("delay", [None, "1h"])
+async def test_a_duplicate_has_a_status_while_another_process_has_not_stored_one(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, through_worker: bool, delay: str | None
+) -> None:
+    if through_worker:
+        redirect(monkeypatch, valkey, None)
+    first_app = RedBroker(valkey.url)
+    second_app = RedBroker(valkey.url)
+    is_stored = asyncio.Event()
+    may_register = asyncio.Event()
+    register = WaitingJobs.register
+
+    async def register_late(*args: Any, **kwargs: Any) -> None:
+        is_stored.set()
+        await may_register.wait()
+        await register(*args, **kwargs)
+
+    async def size() -> int:
+        return 5
+
+    first = first_app.queue("pages").function(result=True, name="size")(size).options(unique="/p", delay=delay)
+    second = second_app.queue("pages").function(result=True, name="size")(size).options(unique="/p")
+    monkeypatch.setattr(WaitingJobs, "register", register_late)
+    async with first_app.sending(), second_app.sending():
+        first_send = asyncio.create_task(first.send())
+        await is_stored.wait()
+        duplicate = await second.send()
+        early_status = await second_app.job(duplicate.id).status()
+        may_register.set()
+        assert (await first_send).id == duplicate.id
+        late_status = await second_app.job(duplicate.id).status()
+    assert early_status is not None
+    assert early_status.state == "waiting"
+    assert late_status is not None
+    assert (late_status.function, late_status.state) == ("size", "delayed" if delay else "waiting")
+
+
+async def test_a_duplicate_gives_no_status_to_a_job_without_a_result(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    pages = app.queue("pages")
+    async with app.sending():
+        await pages.send(b"1", unique="/p")
+        duplicate = await pages.send(b"1", unique="/p", result=True)
+        assert await duplicate.status() is None
