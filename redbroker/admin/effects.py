@@ -16,6 +16,7 @@ from redbroker.admin.reports import catalog
 from redbroker.admin.reports.queues import list_queue_topics
 from redbroker.admin.topics import load_deletion_warnings
 from redbroker.base.errors import KafkaError
+from redbroker.base.retry_topics import RERUN_SUFFIX
 from redbroker.base.units import format_count
 
 if TYPE_CHECKING:
@@ -194,8 +195,10 @@ async def _measure_impact(
         repeated = work_after_targets[work_key]["done"]
     elif change == "delete group" and not restarts_at_end:
         # Without its offsets, the group reads the topic from the start. So it skips nothing, but repeats what is done.
+        # Finished repairs are deleted together with the offsets.
         lost = 0
-        repeated = work["done"]
+        has_repairs = kind == "retries" and topic.name.endswith(RERUN_SUFFIX)
+        repeated = 0 if has_repairs else work["done"]
 
     # Delayed jobs and schedules wait outside of the log. So only deleting or emptying the topic affects them.
     delayed = 0

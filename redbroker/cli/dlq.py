@@ -344,7 +344,9 @@ def confirm_and_resend(
     refused = Counter({target: number for target, number in preview.targets.items() if refusal(target)})
     accepted = preview.targets - refused
     count -= refused.total() + preview.unroutable.total()
-    record_count = accepted.total() if preview.merged_count else count
+    # `count` includes records without failure headers, which are never sent.
+    is_previewed = has_preview and not selection.positions
+    record_count = accepted.total() if is_previewed or preview.merged_count else count
     sentence = _describe_resend(name, record_count, preview, refused)
     details = {"topic": name, "records": record_count, "targets": accepted, "refused_targets": refused}
     for reason, number in preview.unroutable.items():

@@ -88,6 +88,18 @@ def test_no_command_repeats_a_repair_without_force(shop: Shop) -> None:
     assert shop.serve() == {"billing": 3}
 
 
+def test_a_finished_repair_is_not_announced_as_work(shop: Shop) -> None:
+    commands = shop.teams.redis
+    commands.out(RESEND)
+    assert shop.serve() == {"billing": 1}
+    assert "redbroker dlq dismiss" in commands.error(RESEND)
+
+    preview = commands("dlq resend orders.billing.retry-0 --all --dry-run")
+    assert "resend 0 records" in preview.out + preview.err
+    assert "repeats" not in commands("group delete billing --yes").err
+    assert shop.serve() == {"billing": 2}  # the original, because the group is new; not the repair
+
+
 def test_a_record_that_the_group_has_not_reached_does_not_run_again(shop: Shop) -> None:
     commands = shop.teams.redis
     commands.out("produce orders --file", shop.teams.file("record", "milk\n"))
