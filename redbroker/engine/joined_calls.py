@@ -25,6 +25,8 @@ T = TypeVar("T")
 
 CALLS_MAX = 64
 """So many calls are joined at most, because Redis serves no other client while a script runs."""
+EARLY_CALLS = 16
+"""If no joined call waits for its reply, so many are sent at once. Redis then works while the process makes more."""
 DATA_BYTES_MAX = 4096
 """A call with more data is sent alone. A full Redis checks only the first write of a script, and must reject it."""
 ANY_SLOT = -1
@@ -58,6 +60,7 @@ class JoinedCalls:
         self._share_slots = share_slots
         self._waiting: dict[tuple[str, int, int, int, int, int], list[Call]] = {}
         self._was_rejected = False
+        self._unanswered_count = 0
 
     @property
     def mixes_slots(self) -> bool:
@@ -95,10 +98,12 @@ class JoinedCalls:
             self._waiting[kind] = calls
         future = loop.create_future()
         calls.append((keys, args, future))
+        if len(calls) == EARLY_CALLS and not self._unanswered_count:
+            self._send_waiting()
         return future
 
     def _send_waiting(self) -> None:
-        """Send the calls of the last iteration, except those that were cancelled meanwhile."""
+        """Send the calls that wait, except those that were cancelled meanwhile."""
         waiting = self._waiting
         self._waiting = {}
         slots = set[int]()
@@ -123,10 +128,12 @@ class JoinedCalls:
         except Exception:  # an argument cannot be encoded, and only its own call may fail
             self._send_alone(kind, calls)
         else:
+            self._unanswered_count += 1
             reply.add_done_callback(partial(self._receive_joined, kind, calls))
 
     def _receive_joined(self, kind: CallKind, calls: list[Call], reply: asyncio.Future[Any]) -> None:
         """Give each call its reply. One that has failed is sent again alone, so that the storage handles its error."""
+        self._unanswered_count -= 1
         if reply.cancelled() or reply.exception() is not None:
             self._handle_failure(kind, calls, reply)
             return

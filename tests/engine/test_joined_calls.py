@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.engine.joined_calls import CALLS_MAX, DATA_BYTES_MAX, JoinedCalls
+from redbroker.engine.joined_calls import CALLS_MAX, DATA_BYTES_MAX, EARLY_CALLS, JoinedCalls
 from redbroker.engine.memory.storage import MemoryStorage
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.engine.scripts import Script, script
@@ -66,10 +66,11 @@ async def test_a_command_has_a_limited_number_of_small_calls(
 ) -> None:
     calls = JoinedCalls(storage)
     scripts = record_scripts(storage, monkeypatch)
-    futures = [begin(calls, b"key%d" % number) for number in range(2 * CALLS_MAX + 1)]
+    futures = [begin(calls, b"key%d" % number) for number in range(EARLY_CALLS + 2 * CALLS_MAX + 1)]
+    assert len(scripts) == 1, "Redis was idle, so it gets the first calls at once"
     futures.append(begin(calls, b"large", data_bytes=DATA_BYTES_MAX + 1))
     assert set(await asyncio.gather(*futures)) == {0}
-    assert [sent.is_joined for sent in scripts] == [False, True, True, False]
+    assert [sent.is_joined for sent in scripts] == [True, False, True, True, False]
 
 
 async def test_a_cancelled_call_and_one_that_cannot_be_encoded_do_not_affect_others(storage: RedisStorage) -> None:
