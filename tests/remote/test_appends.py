@@ -173,6 +173,24 @@ async def test_a_rejected_result_fails_only_its_own_record(
     assert await get_committed_offset(connection) == len(sizes)
 
 
+async def test_a_job_that_the_worker_rejects_has_no_status(connection: Connection) -> None:
+    await connection.engine.topics.create("letters", 1, {"max.message.bytes": LIMIT})
+    await send_orders(connection, [1, TOO_LARGE, 1])
+    app = RedBroker(connection)
+    letters = app.queue("letters", partitions=1)
+    jobs = []
+
+    @app.topic("orders", value=int).subscribe(group="billing", exactly_once=True, dlq="dead")
+    async def bill(size: int) -> None:
+        jobs.append(await letters.send(random.randbytes(size), result=True))
+
+    async with app:
+        await until(lambda: app.health()["subscriptions"][0]["dead"] == 1, 30)
+        await asyncio.sleep(1)
+        statuses = await asyncio.gather(*(job.status() for job in jobs))
+    assert [status and status.state for status in statuses] == ["waiting", None, "waiting"]
+
+
 REJECTED_JOBS: dict[str, dict[str, Any]] = {
     "headers": {"value": b"", "delay": "1ms", "headers": [("name", b"")] * 1_001},
     "size": {"value": bytes(TOO_LARGE), "delay": "1ms"},

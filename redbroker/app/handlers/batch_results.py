@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.app.handlers.batch_context import CURRENT_BLOCK, BatchRecord
-from redbroker.app.sending.result_buffer import DelayedJob, Encoder, ResultBuffer, Results, Source
+from redbroker.app.sending.result_buffer import DelayedJob, Encoder, ResultBuffer, Results, Source, StoreStatus
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.rejected_records import RejectedRecords
@@ -67,18 +67,19 @@ class BatchResults(Results):
         return job_id
 
     def add_delayed_job(self, job: DelayedJob) -> None:
-        """Add a delayed job to the results of the current `with record:` block. Raises RuntimeError outside of one.
-
-        An entry with `nbytes` 0 is also accepted outside. It is not a delayed job: it only stores the status of an
-        ordinary job that was sent with `result=True`.
-        """
+        """Add a delayed job to the results of the current `with record:` block. Raises RuntimeError outside of it."""
         block_results = self._results_of_current_block()
-        if block_results is not None:
-            block_results.add_delayed_job(job)
-        elif job.nbytes:
+        if block_results is None:
             raise RuntimeError(NO_RECORD)
+        block_results.add_delayed_job(job)
+
+    def add_status(self, store_status: StoreStatus) -> None:
+        """Add a job's status to the results of the current `with record:` block, or else to those of the batch."""
+        block_results = self._results_of_current_block()
+        if block_results is None:
+            super().add_status(store_status)
         else:
-            super().add_delayed_job(job)
+            block_results.add_status(store_status)
 
     def move_to_buffer(self, source: Source) -> None:
         """Give the buffer the results of the records that have not failed, and then those of the batch.
@@ -92,6 +93,7 @@ class BatchResults(Results):
         for results in (*successful, self):
             buffered.records += results.records
             buffered.jobs += results.jobs
+            buffered.statuses += results.statuses
         buffered.keep_source(source)
 
     def withdraw(self, rejected: RejectedRecords) -> list[BatchRecord]:
@@ -113,10 +115,11 @@ class BatchResults(Results):
             withdrawn.append(self.results_of(record))
         withdrawn_ids: set[int] = set()
         for results in withdrawn:
-            withdrawn_ids.update(map(id, results.records), map(id, results.jobs))
+            withdrawn_ids.update(map(id, results.records), map(id, results.jobs), map(id, results.statuses))
         buffered = self._buffer.results_of(self._batch[-1].record)
         buffered.records = [result for result in buffered.records if id(result) not in withdrawn_ids]
         buffered.jobs = [job for job in buffered.jobs if id(job) not in withdrawn_ids]
+        buffered.statuses = [status for status in buffered.statuses if id(status) not in withdrawn_ids]
         return list(errors)
 
     def _results_of_current_block(self) -> Results | None:

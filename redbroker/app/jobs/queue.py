@@ -268,11 +268,17 @@ class Queue(Generic[V]):
                       for an hour after its end, or for a duration such as "1d"
         every, tz     store a schedule that sends the job again and again, as `Queue.every` does. `unique` is its name
 
-        Raises `DeliveryError` if the job cannot be stored, and ValueError if an option is wrong or the brokers do not
-        support it.
+        Raises `DeliveryError` if the job cannot be stored, also if its `unique` key has more than 1,000 bytes. Raises
+        ValueError if an option is wrong in another way, or if the brokers do not support it.
 
         In a handler with `exactly_once` or `inbox`, the job is stored with the handler's results, or not at all. Then
         `is_new` is always true.
+
+        With `exactly_once`, two things are stored right before the commit, and remain if that fails, for example
+        because the process is killed. The next attempt usually sends the same job, with the same id. If it does not:
+
+        - A job with `delay`, `at` or `unique` still runs.
+        - Any other job does not run. But with `result=`, its status is `waiting` for 30 days, unless you cancel it.
 
         A running job still has its `unique` key, so it cannot send its successor with the same one: add a number, or
         raise `TryAgain`. If one job with a `unique` key has `result=`, give it to all with that key. The headers
@@ -352,7 +358,7 @@ class Queue(Generic[V]):
             if buffer is None:
                 location = await store_job()
             else:
-                buffer.add_delayed_job(DelayedJob(record.nbytes, store_job, record))
+                buffer.add_delayed_job(DelayedJob(record, store_job))
         else:  # the job is appended to the topic; with `result=`, its first state is stored separately
             sent = await self._append_job(topic, value, key, headers)
             if sent.offset >= 0:
@@ -361,7 +367,7 @@ class Queue(Generic[V]):
                 await self._waiting_jobs.register(job_id, origin, location)
             elif origin is not None and buffer is not None:
                 store_state = functools.partial(self._waiting_jobs.register, job_id, origin, location=None)
-                buffer.add_delayed_job(DelayedJob(0, store_state))  # it adds no bytes to the buffer
+                buffer.add_status(store_state)
 
         # If an unfinished job has the same `unique` key, nothing was stored, and `location` describes that job.
         stored_id = job_id if location is None else location.id

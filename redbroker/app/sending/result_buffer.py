@@ -10,6 +10,10 @@ are stored, and the next member handles the records again.
 Each result is checked against the configs of its topic. But these can change before the commit, and a login may not see
 them. If the topic then rejects a result, the transaction is aborted, the record of that result fails after all, and the
 transaction is repeated. A delayed job that a worker rejects fails its record in the same way.
+
+The status of a job with `result=` cannot be part of a transaction. It is stored as late as possible: when all records
+and offsets are accepted, right before the commit. So a rejected job gets none. After the commit would be too late,
+because a consumer may then read the id of the job from another result, and ask for its status or cancel it.
 """
 
 from __future__ import annotations
@@ -19,6 +23,7 @@ import contextlib
 import hashlib
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbroker.app.retries import History, read_rerun_id
@@ -59,16 +64,18 @@ class Encoder(Protocol):
     async def encode_bytes(self, topic: str, value: bytes | None, key: bytes | None, headers: Any) -> EncodedRecord: ...
 
 
+StoreStatus = Callable[[], Awaitable[None]]
+"""Stores the first status of a job whose record is in the transaction. If that fails, it only logs a warning."""
+
+
 class DelayedJob(NamedTuple):
     """A job that waits in Redis for its time, outside of the log.
 
-    `nbytes` is the size of its record. `store` writes the job to Redis, and is safe to call more than once.
-    `record` is None if it only writes the status of a job, which cannot be rejected.
+    `store` writes the job to Redis, and is safe to call more than once.
     """
 
-    nbytes: int
+    record: EncodedRecord
     store: Callable[[], Awaitable[Any]]
-    record: EncodedRecord | None = None
 
     async def try_to_store(self) -> DeliveryError | None:
         """Store the job, and return None. If it is rejected, return that error. Other errors are raised."""
@@ -104,6 +111,7 @@ class Results:
         self._record_identity = record_identity
         self.records: list[EncodedRecord] = []
         self.jobs: list[DelayedJob] = []
+        self.statuses: list[StoreStatus] = []
         self.job_ids: set[str] = set()
         """The ids of jobs, which cannot run before the transaction is committed."""
         self.source: Source | None = None
@@ -145,6 +153,11 @@ class Results:
         self._check_open()
         self.jobs.append(job)
 
+    def add_status(self, store_status: StoreStatus) -> None:
+        """Add the first status of a job whose record was added with `add`."""
+        self._check_open()
+        self.statuses.append(store_status)
+
     async def store_jobs(self) -> None:
         """Store the delayed jobs in Redis, in chunks, and remove those that are stored from `jobs`.
 
@@ -175,10 +188,11 @@ class Results:
 
     @property
     def nbytes(self) -> int:
-        """The memory of the records and jobs that are not stored yet, and of their `source`."""
+        """The memory of the records, jobs and statuses that are not stored yet, and of their `source`."""
         records_bytes = self._source_bytes + sum(record.nbytes for record in self.records)
-        jobs_bytes = sum(job.nbytes for job in self.jobs)
-        return records_bytes + jobs_bytes + OBJECTS_BYTES * (len(self.records) + len(self.jobs))
+        jobs_bytes = sum(job.record.nbytes for job in self.jobs)
+        object_count = len(self.records) + len(self.jobs) + len(self.statuses)
+        return records_bytes + jobs_bytes + OBJECTS_BYTES * object_count
 
     def _check_open(self) -> None:
         if self._closed_reason:
@@ -360,7 +374,7 @@ class ResultBuffer:
         for _, _, results in finished:
             records += results.records
         if records or self._transactions.must_make_all_commits:
-            await self._transactions.commit(records, offsets)
+            await self._transactions.commit(records, offsets, before_commit=partial(_store_statuses, finished))
         else:
             await self._consumer.commit(offsets)
         for partition, offset, results in finished:
@@ -392,9 +406,23 @@ class ResultBuffer:
         await cancel_and_wait(self._committing)
 
 
+async def _store_statuses(finished: Sequence[Finished]) -> None:
+    """Store the statuses of the jobs in these results, in chunks, and remove them from the results.
+
+    So a repeated transaction does not wait for them again. Otherwise it could time out for ever while they fail.
+    """
+    statuses: list[StoreStatus] = []
+    for _, _, results in finished:
+        statuses += results.statuses
+        results.statuses.clear()
+    for start in range(0, len(statuses), JOBS_AT_ONCE):
+        chunk = statuses[start : start + JOBS_AT_ONCE]
+        await asyncio.gather(*(store_status() for store_status in chunk))
+
+
 def _list_job_records(jobs: Sequence[DelayedJob]) -> list[EncodedRecord]:
-    """Return the records of those delayed jobs that have one."""
-    return [job.record for job in jobs if job.record is not None]
+    """Return the records of these delayed jobs."""
+    return [job.record for job in jobs]
 
 
 def _still_committing_error() -> KafkaError:

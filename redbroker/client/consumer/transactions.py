@@ -23,7 +23,7 @@ from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.consumer.transaction_basis import TransactionBasis
 from redbroker.client.errors import Aborted, BufferFullError, DeliveryError
 from redbroker.client.producer.transactional_queue import NO_PRODUCER
-from redbroker.client.producer.transactions import EncodedRecord, GroupOffsets, TransactionalSession
+from redbroker.client.producer.transactions import BeforeCommit, EncodedRecord, GroupOffsets, TransactionalSession
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.transactions.members import transactional_id_of
 
@@ -77,16 +77,21 @@ class MemberTransactions:
         return self._session is not None and self._session.state.engine.is_remote
 
     async def commit(
-        self, records: Sequence[EncodedRecord], offsets: Mapping[TopicPartition, OffsetAndMetadata]
+        self,
+        records: Sequence[EncodedRecord],
+        offsets: Mapping[TopicPartition, OffsetAndMetadata],
+        before_commit: BeforeCommit | None = None,
     ) -> None:
         """Store records and offsets. Returns when that is certain. While Redis is unreachable, it waits.
 
         Raises an error in `PARTITION_LOST_ERRORS` if the group has given a partition to another member, `Fenced`,
         `RejectedRecords`, and the error of a record that can never be stored. Then nothing is stored.
+
+        `before_commit` is awaited in each attempt whose records and offsets are all accepted.
         """
         membership = self._consumer_commits.membership
         if membership is None:
-            await self._commit(records, offsets, NO_MEMBER_ID, NO_MEMBER_EPOCH, basis=None)
+            await self._commit(records, offsets, NO_MEMBER_ID, NO_MEMBER_EPOCH, basis=None, before_commit=before_commit)
             return
         member_id = membership.member_id
         epoch = membership.epoch
@@ -96,7 +101,7 @@ class MemberTransactions:
             async with membership.transaction_lock:
                 if lost_commits is not None:
                     basis = TransactionBasis(self._group, self._consumer_commits, offsets)
-                await self._commit(records, offsets, member_id, epoch, basis)
+                await self._commit(records, offsets, member_id, epoch, basis=basis, before_commit=before_commit)
                 self._has_failed = False
                 self._consumer_commits.note_confirmed(offsets)
                 if lost_commits is not None and self._session is not None:
@@ -116,7 +121,9 @@ class MemberTransactions:
         offsets: Mapping[TopicPartition, OffsetAndMetadata],
         member_id: str,
         epoch: int,
+        *,
         basis: TransactionBasis | None,
+        before_commit: BeforeCommit | None,
     ) -> None:
         """Repeat the transaction until it is committed, or until it fails with an error that a repetition cannot solve.
 
@@ -151,7 +158,7 @@ class MemberTransactions:
                 if basis is not None:
                     check = partial(basis.find_loss, session.state.engine, checks_commits=self._has_failed)
                     group_offsets = group_offsets._replace(find_obstacle=check)
-                await self._store(session, records, group_offsets)
+                await self._store(session, records, group_offsets, before_commit)
                 return
             except Aborted as error:
                 self._has_failed = True
@@ -167,7 +174,11 @@ class MemberTransactions:
             await asyncio.sleep(REPEAT_S)
 
     async def _store(
-        self, session: TransactionalSession, records: Sequence[EncodedRecord], offsets: GroupOffsets
+        self,
+        session: TransactionalSession,
+        records: Sequence[EncodedRecord],
+        offsets: GroupOffsets,
+        before_commit: BeforeCommit | None,
     ) -> None:
         """Make one attempt: begin a transaction, send the records as space allows, and commit with the offsets."""
         deliveries = []
@@ -193,7 +204,7 @@ class MemberTransactions:
             await session.abort()
             raise
         try:
-            await session.commit(offsets)
+            await session.commit(offsets, before_commit)
         except KafkaError as error:
             if error.code in RECORD_ERRORS:
                 errors = [delivery.exception() for delivery in deliveries]

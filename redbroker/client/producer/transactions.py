@@ -59,6 +59,8 @@ Send = Callable[[KnownTopics, EncodedRecord], "Delivery"]
 """Accepts a record for these topics: `Producer` does."""
 Encode = Callable[..., EncodedRecord]
 """Encodes a record, with the arguments of `Producer.send`. Raises SerializationError."""
+BeforeCommit = Callable[[], Awaitable[None]]
+"""Is awaited when all records and offsets of a transaction are accepted, right before the request that commits it."""
 
 
 class GroupOffsets(NamedTuple):
@@ -141,7 +143,7 @@ class TransactionalSession:
         """
         return self._send(self.topics, record)
 
-    async def commit(self, offsets: GroupOffsets | None = None) -> None:
+    async def commit(self, offsets: GroupOffsets | None = None, before_commit: BeforeCommit | None = None) -> None:
         """Store all records and the offsets, and commit. Returns when that is certain.
 
         Raises `Aborted`, `Fenced`, the error of a record that can never be stored, or REQUEST_TIMED_OUT if the outcome
@@ -153,6 +155,8 @@ class TransactionalSession:
         self._committing = True
         try:
             await self._store(offsets)
+            if before_commit is not None:
+                await before_commit()
             if state.number is not None:  # a transaction gets its number with its first record or offset
                 self.undecided = True
                 await self._retry_until_timeout(self._commit)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import subprocess
 from collections import Counter
 from typing import Any
@@ -11,13 +12,17 @@ import pytest
 
 from redbroker.app.app import RedBroker
 from redbroker.app.calls.context import Context
+from redbroker.app.handlers.batch_context import BatchContext
+from redbroker.app.jobs.job_results import JobError
 from redbroker.app.retries import Retry
-from redbroker.app.sending.result_buffer import DelayedJob
+from redbroker.app.sending.result_buffer import JOBS_AT_ONCE, DelayedJob
 from redbroker.base.errors import KafkaError
 from redbroker.client.connection import Connection
+from redbroker.client.producer.transactions import EncodedRecord
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 from tests.support.apps import instance_of
 from tests.support.reading import FIRST, append, committed, reader, values
+from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
@@ -195,10 +200,135 @@ async def test_no_offset_is_committed_for_a_partition_that_was_lost_meanwhile(va
         async def lose() -> None:
             buffer.forget(FIRST)
 
-        buffer.begin(ConsumerRecord("orders", 0, 0, 0, None, b"1")).add_delayed_job(DelayedJob(0, lose))
+        job = DelayedJob(EncodedRecord("mails", b"", None, (), partition=None, timestamp_ms=None, nbytes=0), lose)
+        buffer.begin(ConsumerRecord("orders", 0, 0, 0, None, b"1")).add_delayed_job(job)
         with pytest.raises(KafkaError, match="was lost while delayed jobs were stored"):
             await buffer.commit({FIRST: OffsetAndMetadata(1)}, None)
         assert await committed(app.connection, "g") == {FIRST: 0}
+
+
+@pytest.fixture(params=["redis", "worker"])
+def url(valkey: Server, request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+    """The URL for an app, which connects to Redis directly or through a worker."""
+    if request.param == "worker":
+        redirect(monkeypatch, valkey, kafka=None)
+    return valkey.url
+
+
+async def load_state(app: RedBroker, job_id: str) -> str | None:
+    status = await app.job(job_id).status()
+    return None if status is None else status.state
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("sends", ["alone", "in blocks", "for the batch"])
+async def test_the_jobs_of_a_record_with_a_rejected_job_have_no_status(url: str, sends: str) -> None:
+    app = RedBroker(url)
+    mails = app.queue("mails", partitions=1)
+    orders = app.topic("orders", value=int, partitions=1)
+    ids_by_size: dict[int, list[str]] = {}
+    sizes = [1, 3_000, 2]
+
+    async def send_jobs(size: int) -> None:
+        small_job = await mails.send(b"", result=True)
+        sized_job = await mails.send(bytes(size), result=True)
+        ids_by_size.setdefault(size, []).extend([small_job.id, sized_job.id])
+        if size == 3_000:  # after the send, so that the job is rejected only in the transaction
+            await app.connection.engine.topics.configure("mails", {"max.message.bytes": "2000"})
+
+    async def send_all_jobs(batch: list[int], ctx: BatchContext) -> None:
+        for size, record in zip(batch, ctx.records, strict=True):
+            with record if sends == "in blocks" else contextlib.nullcontext():
+                await send_jobs(size)
+
+    if sends == "alone":
+        orders.subscribe(group="g", exactly_once=True, dlq="dead")(send_jobs)
+    else:
+        orders.subscribe(group="g", exactly_once=True, dlq="dead", batch=3, batch_wait="1s")(send_all_jobs)
+
+    async def is_committed() -> bool:
+        return await committed(app.connection, "g") == {FIRST: len(sizes)}
+
+    async with app:
+        await asyncio.gather(*map(orders.send, sizes))
+        await until(is_committed)
+        stored_records = await read_stored_jobs(app)
+        all_ids = {job_id for ids in ids_by_size.values() for job_id in ids}
+        ids_with_status = {job_id for job_id in all_ids if await load_state(app, job_id)}
+        assert ids_with_status == {dict(record.headers)["job-id"].decode() for record in stored_records}
+        # Outside of `with record:`, a rejected job fails all records of the batch.
+        assert len(ids_with_status) == (0 if sends == "for the batch" else 4)
+        with pytest.raises(JobError, match="There is no job with this id"):
+            await app.job(ids_by_size[3_000][-1]).result()
+
+
+async def read_stored_jobs(app: RedBroker) -> list[Any]:
+    records = []
+    async with reader(app.connection, "mails") as consumer:
+        while polled := await consumer.getmany(timeout_ms=2_000):
+            records += polled
+    return records
+
+
+@pytest.mark.virtual_time
+async def test_a_job_has_no_status_if_the_group_rejects_the_offsets(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    app = RedBroker(url)
+    mails = app.queue("mails", partitions=1)
+    ids: list[str] = []
+    errors: list[KafkaError | None] = []
+
+    @app.topic("orders", value=int, partitions=1).subscribe(group="g", exactly_once=True)
+    async def handle(number: int) -> None:
+        ids.append((await mails.send(b"", result=True)).id)
+
+    async with app:
+        writes = app.connection.engine.transactional_writes
+        commit_offsets = writes.commit_offsets
+
+        async def commit_as_removed_member(*arguments: Any, **options: Any) -> list[KafkaError | None]:
+            try:
+                outcomes = await commit_offsets(*arguments, **options | {"member_id": "removed"})
+            except KafkaError as error:
+                errors.append(error)
+                raise
+            errors.extend(outcomes)
+            return outcomes
+
+        monkeypatch.setattr(writes, "commit_offsets", commit_as_removed_member)
+        await app.topics["orders"].send(1)
+        await until(lambda: any(errors))
+        await asyncio.sleep(1)
+        assert await load_state(app, ids[0]) is None
+
+
+@pytest.mark.virtual_time
+async def test_a_job_has_its_status_before_its_transaction_is_visible(
+    url: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = RedBroker(url)
+    mails = app.queue("mails", partitions=1)
+    ids: list[str] = []
+    states_at_commit: list[str | None] = []
+
+    @app.topic("orders", value=int, partitions=1).subscribe(group="g", exactly_once=True)
+    async def handle(count: int) -> None:
+        for _ in range(count):
+            job = await mails.send(b"", result=True)
+            ids.append(job.id)
+
+    async with app:
+        transactions = app.connection.engine.transactions
+        end = transactions.end
+
+        async def load_states_and_end(*arguments: Any, **options: Any) -> Any:
+            states = await asyncio.gather(*(load_state(app, job_id) for job_id in ids))
+            states_at_commit.extend(states)
+            return await end(*arguments, **options)
+
+        monkeypatch.setattr(transactions, "end", load_states_and_end)
+        await app.topics["orders"].send(JOBS_AT_ONCE + 1)
+        await until(lambda: states_at_commit)
+    assert states_at_commit == ["waiting"] * (JOBS_AT_ONCE + 1)
 
 
 SERVICE = """
