@@ -341,8 +341,9 @@ class TypedTopic(Generic[K, V]):
         dlq              the dead-letter topic for a record whose last attempt fails. Without one, that stops the app
         undecodable      `raise` (stops the app), `skip` (counted) or `dead-letter`, the default with a `dlq`
         delivery_limit   a record goes to the `dlq` after so many members in a row died or lost its partition
-        fast_recovery    with `exactly_once` and `dlq`, handle a backlog after a kill at almost the usual rate. In
-                         return, a record that kills its process may kill one more before it goes to the `dlq`
+        fast_recovery    handle a backlog after a kill at almost the usual rate. In return, a record that kills its
+                         process may kill one more before it goes to the `dlq`. It needs `exactly_once` and `dlq`, and
+                         cannot be combined with `batch`
         to               topic for the handler's results, or its name. They get the key of their record. None as a
                          result sends nothing. With a topic, type checkers report a wrong result
         drain_s          time limit for running handlers when a partition is revoked or the app stops. Then they are

@@ -272,7 +272,7 @@ class Queue(Generic[V]):
         ValueError if an option is wrong in another way, or if the brokers do not support it.
 
         In a handler with `exactly_once` or `inbox`, the job is stored with the handler's results, or not at all. Then
-        `is_new` is always true.
+        `is_new` is always true. If its `unique` key is taken, the id that you get may belong to no job.
 
         With `exactly_once`, two things are stored right before the commit, and remain if that fails, for example
         because the process is killed. The next attempt usually sends the same job, with the same id. If it does not:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
 from dataclasses import dataclass
 from functools import partial
@@ -20,6 +21,7 @@ from redbroker.app.jobs.duplicates import parse_first_id
 from redbroker.app.jobs.job_results import JobError, decode_result, has_succeeded
 from redbroker.app.jobs.stores import get_queue_store
 from redbroker.base.durations import Duration, parse_wait_s
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.client.serializers import JSON, describe_error
@@ -34,6 +36,8 @@ if TYPE_CHECKING:
     from redbroker.jobs.store import QueueStore
 
 __all__ = ["BlockingSentJob", "JobStatus", "SentJob"]
+
+log = logging.getLogger(get_earlier_logger_name(__name__))
 
 R = TypeVar("R", default=Any)
 State = Literal["delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled"]
@@ -192,9 +196,19 @@ class SentJob(Generic[R]):
 
         Raises KafkaError after 5 s if Redis is unreachable or a replica is missing: call it again then. Raises
         RuntimeError if the job was sent without `result=`, or by the current handler with `inbox`.
+
+        A handler with `exactly_once` cannot cancel a job that it has just sent, because the job is not stored yet. The
+        call then logs a warning and returns False, and the job runs.
         """
         sender = self._get_sender()
         self._check_committed("cancel it")
+        buffer = sender.results
+        if buffer is not None and self.id in buffer.job_ids:
+            log.warning(
+                "Job %s is stored when the handler has returned (exactly_once=True), so the handler may not be able to"
+                " cancel it. Fix: decide before you send the job.",
+                self.id,
+            )
         if not self._has_valid_id:
             return False
         return await sender.calls.run_async(partial(call_with_retries, self._cancel, REQUEST_TIMEOUT_S, setting=""))

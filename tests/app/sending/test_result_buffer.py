@@ -331,6 +331,24 @@ async def test_a_job_has_its_status_before_its_transaction_is_visible(
     assert states_at_commit == ["waiting"] * (JOBS_AT_ONCE + 1)
 
 
+@pytest.mark.virtual_time
+async def test_a_handler_that_cancels_its_own_job_is_warned(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+    app = RedBroker(valkey.url)
+    mails = app.queue("mails", partitions=1)
+    outcomes: list[bool] = []
+
+    @app.topic("orders", value=int, partitions=1).subscribe(group="g", exactly_once=True)
+    async def handle(number: int) -> None:
+        job = await mails.send(b"", result=True)
+        outcomes.append(await job.cancel())
+
+    async with app:
+        await app.topics["orders"].send(1)
+        await until(lambda: outcomes)
+    assert outcomes == [False]
+    assert "Fix: decide before you send the job" in caplog.text
+
+
 SERVICE = """
 import asyncio, os, random, sys
 from redbroker import Context, RedBroker, Retry
