@@ -17,6 +17,7 @@ from tests.support.quorum import DURABLE, a_quorum
 from tests.support.servers import Server, wait_until
 
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "backup.md"
+SNAPSHOT = "umask 077\nredis-cli -h HOST -p PORT --rdb backup.rdb"
 pytestmark = pytest.mark.needs("redis-cli")
 
 
@@ -30,13 +31,14 @@ def shell(script: str, *servers: Server, **variables: object) -> None:
 
 def blocks() -> tuple[str, str]:
     """The commands that set old data aside, and those that restore a snapshot."""
-    aside, restore, _ = re.findall(r"```sh\n(.*?)```", PAGE.read_text(), re.S)
+    _, aside, restore, _ = re.findall(r"```sh\n(.*?)```", PAGE.read_text(), re.S)
     return aside, restore
 
 
 def shown(text: str, server: Server, folder: Path) -> str:
     """A command of the page, for a real server."""
-    assert f"`{text}`" in PAGE.read_text()
+    page = PAGE.read_text()
+    assert f"`{text}`" in page or f"```sh\n{text}\n```" in page
     address = text.replace("HOST:PORT", server.address).replace("HOST", "127.0.0.1").replace("PORT", str(server.port))
     return address.replace("backup.rdb", str(folder / "backup.rdb")).replace("FOLDER", str(folder))
 
@@ -86,7 +88,8 @@ def test_one_master_and_its_replica(tmp_path: Path) -> None:
     aside, restore = blocks()
     with a_master(1, *DURABLE) as (master, replica):
         lines = fill(master.url, tmp_path)
-        shell(shown("redis-cli -h HOST -p PORT --rdb backup.rdb", replica, tmp_path), replica)
+        shell(shown(SNAPSHOT, replica, tmp_path), replica)
+        assert (tmp_path / "backup.rdb").stat().st_mode & 0o077 == 0
         run(master.url, "topic", "delete", "orders", "--yes")
         master.options = DURABLE
         stop_one_after_the_other((master, replica))
@@ -127,7 +130,7 @@ def test_voters(tmp_path: Path) -> None:
     with a_quorum() as quorum:
         lines = fill(quorum.url, tmp_path)
         first, *others = quorum.shards[0]
-        shell(shown("redis-cli -h HOST -p PORT --rdb backup.rdb", first, tmp_path), first)
+        shell(shown(SNAPSHOT, first, tmp_path), first)
         run(quorum.url, "topic", "delete", "orders", "--yes")
         stop_one_after_the_other((first, *others))
         shell(aside, first, *others)

@@ -35,7 +35,7 @@ faults nothing keeps a service from working.
 | doubled | the commit, and has kept an output | the commit of the record |
 | doubled | a record that was not acknowledged, so that its producer has sent it again | the offset of the first one |
 
-Without a report, only the cases pass that `durability.md` lists as not reported, and only with their proof:
+Without a report, only the cases pass that `details/durability.md` lists as not reported, and only with their proof:
 
 - The process that wrote what is lost has ended before it could notice that. The storage has kept the other half.
 - Another process has handled the record again before the one whose commit is lost could notice that.
