@@ -1,4 +1,4 @@
-"""Compares what users see after a run with plain Python. Each rule is a sentence of docs/guides/streams.md.
+"""Compares what users see after a run with plain Python. Each rule is a sentence of the manual.
 
 Mostly, one result is right. Where there are several, each record must have the facts that all of them have, and no fact
 that none has:
