@@ -26,7 +26,7 @@ async def test_the_examples_of_the_page_run(valkey: Server) -> None:
     url = f"{valkey.url}/7"
     with WorkerProcess(url) as worker:
         port = worker.wait_ready()
-        loop, handler, *others = re.findall(
+        handler, without_input, own_loop, loop = re.findall(
             r"^```python\n(.*?)^```", (ROOT / "docs" / "guides" / "transactions.md").read_text(), re.M | re.S
         )
         loop = loop.replace("localhost:9092", f"127.0.0.1:{port}")
@@ -37,10 +37,10 @@ async def test_the_examples_of_the_page_run(valkey: Server) -> None:
         await run(once, "transactions.md, Kafka client", {})
         assert await records_of("invoices", url, 1) == [b'invoice for {"id": 7, "cents": 500}']
         names: dict[str, Any] = {"__name__": "transactions_page"}
-        await run(handler.replace("redis://localhost:6379", url), "transactions.md, handler", names)
+        await run(handler, "transactions.md, handler", names)
         async with names["app"].test() as test:
             await test.send("orders", {"id": 7, "cents": 500}, key="ann")
             assert [json.loads(value) for value in await test.sent("invoices")] == [{"order": 7, "cents": 500}]
-        for block in others:
+        for block in (own_loop, without_input):
             await run(block.replace("redis://localhost:6379", url), "transactions.md", names)
         assert set(await records_of("stock", url, 2)) == {b'{"id": 7, "cents": 500}', b"-1 tea"}
