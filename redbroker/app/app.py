@@ -328,7 +328,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         replay    a name, such as "tax-fix". Events that were not handled under this name are new once more
 
         Raises RuntimeError if the app is running, and TypeError or ValueError for an unsupported `database`. See
-        docs/guides/outbox.md.
+        docs/guides/inbox.md.
         """
         from redbroker.app.outbox.inbox import Inbox
 

@@ -44,7 +44,7 @@ EXPIRE = f"""DELETE FROM redbroker_inbox WHERE expires_ms < NOW_MS AND id IN (
 class Inbox:
     """Records in your database which events and jobs were handled, so that a repeated one has no effect there.
 
-    `app.inbox(…)` returns it. See docs/guides/outbox.md.
+    `app.inbox(…)` returns it. See docs/guides/inbox.md.
     """
 
     def __init__(self, declared: Declarations, database: Any, keep: Duration, replay: str | None = None) -> None:
