@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from redbroker.app.app import RedBroker as RedBroker
     from redbroker.app.calls.context import Context as Context
     from redbroker.app.calls.log_fields import add_log_fields as add_log_fields
+    from redbroker.app.declarations.typed_topic import TypedTopic as TypedTopic
     from redbroker.app.handlers.batch_context import BatchContext as BatchContext
     from redbroker.app.handlers.batch_context import BatchRecord as BatchRecord
     from redbroker.app.jobs.function import JobFunction as JobFunction
@@ -94,6 +95,7 @@ HOMES = {
     "Table": "redbroker.streams.table",
     "TopicPartition": "redbroker.base.types",
     "TryAgain": "redbroker.app.jobs.job",
+    "TypedTopic": "redbroker.app.declarations.typed_topic",
     "WindowedKey": "redbroker.streams.values.windowed_key",
     "add_log_fields": "redbroker.app.calls.log_fields",
     "hopping": "redbroker.streams.windows",

@@ -64,8 +64,8 @@ INTERNAL = {
     "TimeWindows": "closed end_ms layout open_ms starts",
     "Topology": "__init__ add internal move_topics names new_name nodes origins sources stored subtopologies types"
     " uncertain",
-    "TypedTopic": "check_types has_own_keys has_schemas is_untyped new_partitions schemas serdes state_serdes types"
-    " value_type",
+    "TypedTopic": "__init__ check_types has_own_keys has_schemas is_untyped new_partitions schemas serdes state_serdes"
+    " types value_type",
     "Work": "open results",
     "WorkLoop": "leave",
 }
@@ -83,7 +83,7 @@ class Field(NamedTuple):
 
 
 def sdk() -> Iterator[str]:
-    """All lines: the names to import, and what they have. Some classes cannot be imported: that of `app.topic()`."""
+    """All lines: the names to import, and what they have. Some classes cannot be imported: that of `app.queue()`."""
     public = dict(_public())
     yield from (f"from {module} import {name}" for module, name in public.values())
     yield from (f"{name}{_signature(value)}" for value, (_, name) in public.items() if not inspect.isclass(value))
