@@ -48,7 +48,7 @@ def page() -> str:
             *table(ConsumerConfig, CONSUMER),
             "## Services",
             "",
-            "This is a setting of `RedBroker`: see [services.md](../guides/services.md#its-name).",
+            "This is a setting of `RedBroker`: see [services.md](../guides/services.md#name-a-service).",
             "",
             *table(ServiceConfig, SERVICE),
             "## Streams",

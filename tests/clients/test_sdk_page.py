@@ -55,8 +55,6 @@ def examples_of(name: str) -> list[str]:
 @pytest.mark.parametrize("name", [PAGE.name, "jobs.md", "schemas.md", "services.md"])
 async def test_the_examples_of_the_page_run(valkey: Server, name: str) -> None:
     blocks = examples_of(name)
-    if name == PAGE.name:  # two other pages continue its first example
-        blocks = [blocks[0], *examples_of("testing.md"), *blocks[1:], *examples_of("clients.md")]
     assert len(blocks) >= 4
     names: dict[str, Any] = {"__name__": "sdk_page"}
     for number, block in enumerate(blocks, 1):

@@ -253,7 +253,7 @@ def kafka_python(config: dict[str, Any], leaving: threading.Event) -> None:
         session_timeout_ms=config["session_timeout_ms"],
         heartbeat_interval_ms=config["heartbeat_ms"],
     )
-    consumer.partitions_for_topic(config["topic"])  # see docs/guides/groups.md
+    consumer.partitions_for_topic(config["topic"])  # see docs/reference/details/groups.md
     assignment = AssignmentWriter()
     while not leaving.is_set():
         batches = consumer.poll(timeout_ms=50, max_records=200)
