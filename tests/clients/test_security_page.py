@@ -17,6 +17,7 @@ from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server, free_port
 
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "security.md"
+DETAILS = PAGE.parents[1] / "reference" / "details" / PAGE.name
 
 
 @pytest.mark.needs("kcat", "openssl")
@@ -77,7 +78,8 @@ def test_ten_commands_lead_to_tls_a_login_and_permissions(
 def test_the_other_commands_of_the_page_run(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.url)
     monkeypatch.setenv("REDBROKER_KEY_PREFIX", f"page{time.time_ns()}")
-    commands = re.findall(r"^(?:\| [^|]+\| `| +)?redbroker ((?:acl|quota) [^`#\n]+)", PAGE.read_text(), re.M)
+    text = PAGE.read_text() + DETAILS.read_text()
+    commands = re.findall(r"^(?:\| [^|]+\| `| +)?redbroker ((?:acl|quota) [^`#\n]+)", text, re.M)
     assert len(commands) >= 13
     for words in commands:
         result = command(*shlex.split(words))
