@@ -11,6 +11,7 @@ from redbroker import Connection
 from redbroker.engine.interface import require_redis
 from tests.support.clusters import Cluster
 from tests.support.command import command
+from tests.support.programs import ROOT
 from tests.support.reading import FIRST, append, orders
 from tests.support.servers import Server, free_port, started, wait_until
 from tests.support.truncation import save_log, truncate_log
@@ -34,6 +35,16 @@ def test_exit_codes_for_a_risk_a_note_and_an_unreachable_server() -> None:
     away = command("doctor", "--storage", f"redis://127.0.0.1:{free_port()}")
     assert away.code == 1
     assert away.err
+
+
+def test_the_troubleshooting_guide_shows_real_output() -> None:
+    guide = (ROOT / "docs" / "guides" / "troubleshooting.md").read_text()
+    shown = guide.partition("$ redbroker doctor\n")[2].partition("```")[0].splitlines()
+    server = Server("--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "100mb")
+    with started([server]):
+        printed = command("doctor", "--storage", server.url).out.splitlines()
+    assert shown
+    assert [line for line in shown if line not in printed] == []
 
 
 def test_json_has_all_fields_of_every_finding(valkey: Server) -> None:

@@ -76,6 +76,31 @@ def test_prometheus_accepts_the_configuration_and_the_rules() -> None:
 
 
 @pytest.mark.needs("prometheus", "promtool")
+def test_prometheus_accepts_the_examples_of_the_guide(tmp_path: Path) -> None:
+    guide = (ROOT / "docs" / "guides" / "monitoring.md").read_text()
+    [configuration] = re.findall(r"```yaml\n(.*?)```", guide, re.S)
+    queries = re.findall(r"```promql\n(.*?)```", guide, re.S)
+    assert queries
+    rules = [{"record": f"example{number}", "expr": query} for number, query in enumerate(queries)]
+    (tmp_path / "prometheus.yml").write_text(configuration)
+    (tmp_path / "alerts.yml").write_text((ROOT / "grafana" / "alerts.yml").read_text())
+    (tmp_path / "examples.yml").write_text(json.dumps({"groups": [{"name": "examples", "rules": rules}]}))
+    for words in (["config", "prometheus.yml"], ["rules", "examples.yml"]):
+        done = subprocess.run(["promtool", "check", *words], cwd=tmp_path, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_the_guide_names_only_metrics_and_jobs_that_exist() -> None:
+    guide = (ROOT / "docs" / "guides" / "monitoring.md").read_text()
+    interface = (ROOT / "tests" / "interface" / "outputs.txt").read_text()
+    named = set(re.findall(r"\bredbroker_\w*[a-z]\b", guide))
+    assert "redbroker_group_lag_records" in named
+    assert named <= set(re.findall(r"^(\w+): ", interface, re.M))
+    jobs = {job for alert in ALERTS for job in re.findall(r'job="([\w-]+)"', alert.query)}
+    assert set(re.findall(r"job_name: (\S+)", guide)) == jobs
+
+
+@pytest.mark.needs("prometheus", "promtool")
 def test_the_query_of_each_panel_is_valid(tmp_path: Path) -> None:
     rules = [{"record": f"panel{number}", "expr": filled(query)} for number, query in enumerate(QUERIES.values())]
     file = tmp_path / "rules.yml"
