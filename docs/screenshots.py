@@ -72,12 +72,12 @@ def picture_of_a_trace(browser: Any) -> None:
             url = next(line.split()[1] for line in services.stdout if line.startswith("console"))
             tab = browser.new_page(viewport={"width": 1180, "height": 590}, device_scale_factor=1.25)
             for _ in range(TRACE_S_MAX):
-                tab.goto(f"{url}trace?value=2")
+                tab.goto(f"{url}trace?value=order-1042")
                 if tab.locator(".verdict .badge").all_inner_texts() == ["3 done", "1 dead"]:
                     tab.screenshot(path=IMAGES / "console-trace.png")
                     return
                 time.sleep(1)
-            raise TimeoutError("The trace of order 2 does not show that only shipping has failed.")
+            raise TimeoutError("The trace of order 1042 does not show that only shipping has failed.")
         finally:
             services.terminate()
 

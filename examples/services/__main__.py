@@ -3,7 +3,7 @@
 python -m examples.services                       # needs `pip install sqlalchemy`
 redbroker asyncapi examples.services.mails:app    # describes the events of one service
 
-Order 2 is paid, but not shipped. Find out why in the console, or with `redbroker trace 2`, and repair it.
+Order 1042 is paid, but not shipped. Find out why in the console, or with `redbroker trace order-1042`, and repair it.
 """
 
 import os
@@ -55,7 +55,8 @@ def main(stack: ExitStack) -> None:
             hints = (
                 f"console  http://{line.partition('  http ')[2].split()[0]}/\n"
                 f"commands  export REDBROKER_STORAGE_URL={shlex.quote(storage_url)}\n"
-                "try  redbroker trace 2    # order 2 is paid, but not shipped"
+                f"carriers  {folder}/carriers.csv\n"
+                "try  redbroker trace order-1042    # this order is paid, but not shipped"
             )
             print(hints, flush=True)
             reminder = threading.Timer(REMINDER_S, lambda text: print(text, flush=True), args=[hints])

@@ -20,4 +20,4 @@ def bill(event: Placed, ctx: Context) -> None:
         if inbox.is_new(db, ctx):
             db.execute(text("INSERT INTO invoices VALUES (:order, :cents)"), vars(event))
             result = Paid(event.order, event.country) if event.cents < 50_000 else Declined(event.order)
-            outbox.add(db, payments, result, key=str(event.order))
+            outbox.add(db, payments, result, key=ctx.key)

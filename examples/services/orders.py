@@ -7,6 +7,7 @@ from sqlalchemy import text
 from examples.services.shared import Declined, Paid, Placed, database
 from redbroker import RedBroker
 
+FIRST_ORDER = 1041
 ORDERS_MAX = 4
 """Few enough that you can read the whole log."""
 
@@ -22,12 +23,14 @@ outbox = app.outbox(engine)
 def buy() -> None:
     """Store an order and its event in one transaction, as a web request would."""
     with engine.begin() as db:
-        if db.scalar(text("SELECT count(*) FROM orders")) >= ORDERS_MAX:
+        order_count = db.scalar(text("SELECT count(*) FROM orders"))
+        if order_count >= ORDERS_MAX:
             return
-        order = db.execute(text("INSERT INTO orders (state) VALUES ('placed')")).lastrowid
-        cents = 900 if order % 3 else 90_000
-        country = "IT" if order == 2 else "DE"
-        outbox.add(db, orders, Placed(order, cents, country), key=str(order))
+        order = FIRST_ORDER + order_count
+        db.execute(text("INSERT INTO orders VALUES (:order, 'placed')"), {"order": order})
+        cents = 90_000 if order == 1043 else 900
+        country = "IT" if order == 1042 else "DE"
+        outbox.add(db, orders, Placed(order, cents, country), key=f"order-{order}")
     logging.info("Order %d is placed.", order)
 
 

@@ -25,7 +25,7 @@ def find_carrier(country: str) -> str:
         for row in csv.reader(file):
             if len(row) == 2 and row[0] == country:
                 return row[1]
-    raise LookupError(f"no carrier for {country}: add a line such as {country},UPS to {CARRIERS}")
+    raise LookupError(f"no carrier for {country}: add a line such as {country},UPS to {CARRIERS.name}")
 
 
 @payments.subscribe(group="shipping", retry=Retry(attempts=3, backoff_s=0.5), dlq="payments.dlq")

@@ -1,4 +1,4 @@
-"""The recipe of the manual that loads a CSV file, run by a shell on the files that spreadsheets save."""
+"""A shell runs the examples of the guide to the command line. The CSV recipe gets files that spreadsheets save."""
 
 from __future__ import annotations
 
@@ -30,6 +30,15 @@ def run_recipe(
     recipe = recipe.replace("utf-8-sig", encoding)
     (folder / "airports.csv").write_bytes(content)
     return subprocess.run(["sh", "-c", recipe], cwd=folder, capture_output=True, text=True, check=True)
+
+
+def test_the_first_example_prints_what_the_page_shows(tmp_path: Path) -> None:
+    [example] = re.findall(r"^```console\n(.*?)^```", PAGE.read_text("utf-8"), re.M | re.S)
+    lines = example.splitlines()
+    script = "\n".join(line.removeprefix("$ ") for line in lines if line.startswith("$ "))
+    script = script.replace("redbroker ", f"{shlex.join(REDBROKER)} ")
+    done = subprocess.run(["sh", "-ec", script], cwd=tmp_path, capture_output=True, text=True, check=True)
+    assert done.stdout.splitlines() == [line for line in lines if not line.startswith("$ ")]
 
 
 def test_the_rows_of_a_file_from_excel_become_records(
