@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.remote.channel import OWN_KEYS, load_api
+from redbroker.remote.channel import has_own_apis, load_api
 from redbroker.remote.connection import BrokerConnection
 from redbroker.remote.remedies import Remedy, choose_remedy
 from redbroker.remote.target import Address
@@ -93,8 +93,8 @@ class Brokers:
 
     @property
     def are_workers(self) -> bool:
-        """Whether the brokers are workers of RedBroker. Apache Kafka has no API keys from `OWN_KEYS` on."""
-        return max(self._versions, default=0) >= OWN_KEYS
+        """Whether the brokers are workers of RedBroker, and not Apache Kafka."""
+        return has_own_apis(self._versions)
 
     def has_api(self, name: str) -> bool:
         """Return whether the brokers support the API with this name."""

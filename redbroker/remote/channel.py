@@ -38,6 +38,11 @@ CONNECTION_ERRORS = (OSError, EOFError, MalformedMessage, IndexError)
 """After these errors, a channel cannot be used any more."""
 
 
+def has_own_apis(versions: Mapping[int, int]) -> bool:
+    """Return whether a server with these versions, by API key, has an API that only RedBroker's workers have."""
+    return max(versions, default=0) >= OWN_KEYS
+
+
 class InFlight(NamedTuple):
     """A request without a response."""
 
@@ -96,11 +101,14 @@ class Channel(asyncio.BufferedProtocol):
         version = min(api.high, self.versions.get(api.key, -1))
         if version >= OLDEST_VERSIONS.get(name, api.low):
             return self._send(api, version, fields, limit_s)
-        reason = "it is older than Apache Kafka 4. fix: update it"
-        if api.key >= OWN_KEYS:
+        if api.key < OWN_KEYS:
+            reason = "it is older than Apache Kafka 4. fix: update it"
+        elif has_own_apis(self.versions):
+            reason = "it is older than this command or service. fix: update the workers, or connect to Redis"
+        else:
             reason = (
-                "it is older than this command or service, or no worker of RedBroker 0.5 or later. fix: update the"
-                " workers, or connect to Redis. For Apache Kafka, use its own tools"
+                "it is Apache Kafka, or another server that is no worker of RedBroker 0.5 or later. This command or"
+                " feature needs RedBroker. fix: use Kafka's own tools, or connect to RedBroker's workers or to Redis"
             )
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, f"The server does not have the API {api.name}, so {reason}")
 
