@@ -67,7 +67,8 @@ def command(
         for text in render_timeline(search, timeline, schemas):
             screen.print(text)
         if not timeline.lines:
-            print(add_storage_name("nothing found", settings))
+            summary = "no record could be searched" if search.progress.is_blocked else "nothing found"
+            print(add_storage_name(summary, settings))
         for sentence in describe_search(search, timeline):
             screen.print(sentence, soft_wrap=True)  # a cursor must stay in one line
     progress = search.progress

@@ -12,6 +12,7 @@ import pytest
 
 from redbroker import RedBroker, Retry
 from redbroker.operations.trace.lines import DONE_MEANING
+from redbroker.remote import channel
 from tests.support.command import as_json, command, failure
 from tests.support.servers import Server
 from tests.support.teams import Teams, running_teams
@@ -196,3 +197,26 @@ def test_a_trace_finds_what_it_finds_over_redis_but_only_in_topics_that_the_user
     output = teams.user("alice").out("trace parcel-7")
     assert "you lack the permission Read: visible.parcels" in output
     assert "b.parcels" not in output
+
+
+def test_a_trace_that_can_read_no_partition_does_not_say_nothing_found(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lines = teams.file("parcels", "parcel-7:sent\n")
+    teams.redis.out(f"produce a.parcels -p 0 -k : --file {lines}")
+    monkeypatch.setattr(channel, "CLIENT_ID", "another")  # so a worker lists only Kafka's APIs
+    result = teams.user("alice")("trace parcel-7")
+    assert result.code == 1
+    assert result.lines[0] == "no record could be searched"
+    assert "a.parcels:0 cannot be read" in result.out
+
+
+def test_a_trace_says_nothing_found_only_if_the_user_may_read_a_record(teams: Teams) -> None:
+    lines = teams.file("parcels", "parcel-7:sent\n")
+    teams.redis.out(f"produce visible.parcels -p 0 -k : --file {lines}")
+    teams.user("admin").out("acl add alice -o describe --topic visible.parcels")
+    assert teams.user("alice").out("trace parcel-7").startswith("no record could be searched\n")
+
+    other_lines = teams.file("others", "parcel-8:sent\n")
+    teams.redis.out(f"produce a.parcels -p 0 -k : --file {other_lines}")
+    assert teams.user("alice").out("trace parcel-7").startswith("nothing found\n")

@@ -75,6 +75,11 @@ class Progress:
     faults: tuple[str, ...]
     """Sentences about records that could not be searched."""
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether faults or missing permissions have kept the search from looking at any record."""
+        return self.searched_count == 0 and bool(self.faults or self.unreadable_topics)
+
 
 async def open_search(
     cluster: Cluster,

@@ -149,6 +149,18 @@ def test_a_user_gets_only_what_they_may_read_and_the_page_says_so(guarded: Site)
     assert not re.search("placed|billing|shipping|carrier|dlq|call about", response.text)
 
 
+def test_a_trace_that_may_read_no_topic_does_not_say_nothing_found(guarded: Site) -> None:
+    async def permit(connection: Connection) -> None:
+        await fill(connection)
+        await allow(connection, "orders", ResourceType.TOPIC, Operation.DESCRIBE)
+
+    guarded.run(permit)
+    wait_until(lambda: "permission Read: orders" in text_of(as_alice(guarded, "GET", "/trace?value=7")))
+    text = text_of(as_alice(guarded, "GET", "/trace?value=7"))
+    assert "No message could be searched" in text
+    assert "Nothing found" not in text
+
+
 @pytest.mark.usefixtures("short_steps")
 def test_a_search_goes_on_without_scripts_and_a_shared_link_begins_again(site: Site) -> None:
     site.run(fill_many_topics)
