@@ -63,6 +63,7 @@ def test_the_worker_runs_the_job_of_a_view_and_a_request_does_not_hang_with_redi
             finally:
                 worker.terminate()
         assert worker.returncode == 0 and "Traceback" not in log.read_text(), log.read_text()
+        assert log.read_text().count("Starts as process") == 1
         redis.stop()
         try:
             assert 2 < buy("ben@example.com") < 15  # 10 s, and time for a busy machine

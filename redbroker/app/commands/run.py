@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 
 from redbroker.app.commands import TARGET, Argument
 from redbroker.base.errors import KafkaError, UsageError
@@ -109,4 +110,20 @@ def _show_logs(process: str) -> None:
     """Write log lines from INFO on to stderr, with the name of the process, unless the root logger is configured."""
     handler = logging.StreamHandler()
     handler.setFormatter(LineFormatter(process))
+    handler.addFilter(lambda record: not _is_printed_by_program(record))
     logging.basicConfig(level=logging.INFO, handlers=[handler])
+
+
+def _is_printed_by_program(record: logging.LogRecord) -> bool:
+    """Return whether a handler of a named logger writes this record to stdout or stderr.
+
+    Django's `LOGGING` often has such handlers and none for the root logger, which still gets their records.
+    """
+    logger = logging.getLogger(record.name)
+    while logger.parent is not None:
+        for handler in logger.handlers:
+            is_console = isinstance(handler, logging.StreamHandler) and handler.stream in (sys.stdout, sys.stderr)
+            if is_console and record.levelno >= handler.level and handler.filter(record):
+                return True
+        logger = logger.parent
+    return False

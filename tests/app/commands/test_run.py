@@ -44,6 +44,19 @@ logging.basicConfig(level="INFO")
 logging.root.handlers[0].addFilter(lambda record: "Storage: " not in record.msg or os.kill(os.getpid(), 15))
 """
 OWN_LOG_FORMAT = "logging.basicConfig(level='INFO', format='mine: %(message)s')"
+NAMED_LOGGERS = """
+import sys
+
+def add_handler(name, handler):
+    handler.setFormatter(logging.Formatter("mine: %(message)s"))
+    logging.getLogger(name).addHandler(handler)
+    return handler
+
+add_handler("redbroker", logging.StreamHandler())
+add_handler("shop", logging.StreamHandler(sys.stdout)).addFilter(lambda record: "finished" in record.msg)
+add_handler("shop", logging.StreamHandler()).setLevel("ERROR")
+add_handler("shop", logging.FileHandler("shop.log"))
+"""
 SECOND_CHILD = f"""
 import os
 from redbroker.__main__ import main
@@ -250,6 +263,22 @@ def test_the_second_child_takes_the_next_port_and_keeps_the_log_format_of_the_pr
     assert service.end() == 0
     assert "mine: began hello" in service.log
     assert service.log.count("began") == 1
+
+
+def test_a_line_is_printed_once_if_the_program_configures_only_named_loggers(service: Service) -> None:
+    service.write(SHOP + NAMED_LOGGERS)
+    service.start("shop:app")
+    service.begin("hello")
+    service.process.terminate()
+    stdout, _ = service.process.communicate(timeout=90)
+    assert service.process.returncode == 0
+    assert service.log.count("Starts as process") == 1
+    assert "mine: Starts as process" in service.log
+    assert stdout == b"mine: finished hello\n"
+    assert "finished hello" not in service.log
+    # The program writes this line only to its file.
+    assert service.log.count("began hello") == 1
+    assert re.search(r"INFO +shop:app mails/\d+/0 began hello", service.log)
 
 
 def test_reload_starts_a_child_that_has_failed_when_a_file_changes(service: Service) -> None:
