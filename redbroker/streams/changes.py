@@ -9,24 +9,26 @@ from typing import NamedTuple
 from redbroker.streams.description import StatefulNode
 
 ChangeTest = Callable[[StatefulNode, StatefulNode], bool]
-CONTINUES = "continues"
-REFUSED = "refused"
+CONTINUES = "The application continues."
+REFUSED = "The start is refused."
 
 
 class Rule(NamedTuple):
     """One kind of change to a topology, and whether an app can continue with its stored state after it.
 
     arguments   the arguments whose changes this rule covers, as `operations: arguments`. The operation `*` means all
-    change      describes the change, for the manual and for error messages
+    change      describes the change, for the manual
     result      what happens after such a change, for the manual
     refuses     gets the stored node and the one that is declared now, and returns True to refuse the start. It is None
                 if the change is allowed, or if other code checks it, as continuation.py does
+    problem     completes the error message "'count-1' has …" if `refuses` returns True
     """
 
     arguments: str
     change: str
     result: str
     refuses: ChangeTest | None = None
+    problem: str = ""
 
 
 def _make_difference_test(name: str) -> ChangeTest:
@@ -103,113 +105,195 @@ def _has_other_timestamp(old: StatefulNode, new: StatefulNode) -> bool:
 RULES = (
     Rule(
         "*: function predicate predicates joiner initial update add subtract merge on_timer; join: on",
-        "another function",
-        "continues: it gets the next records, and stored results stay. A warning says if it makes keys or times",
+        "You change a function that you pass to an operation.",
+        "The application continues: the changed function gets the next records, and stored results stay. If the"
+        " function makes keys or timestamps, the application logs a warning.",
     ),
     Rule(
-        "to: topic; merge: others; map_async: concurrency; *: idle on_failure dlq; windowed_by: late",
-        "operations without state, other topics for results, `idle`, `late`, `on_failure`, `dlq`, `concurrency`",
+        "to: topic; merge: others",
+        "You add or remove operations without state, or send results to other topics.",
         CONTINUES,
     ),
-    Rule("*: name store", "a store, group or join gets a name, or another number", "continues with its state"),
+    Rule(
+        "map_async: concurrency; *: idle on_failure dlq; windowed_by: late",
+        "You change `idle`, `late`, `on_failure`, `dlq` or `concurrency`.",
+        CONTINUES,
+    ),
+    Rule(
+        "*: name store",
+        "You name a store, group or join that had only a number, or its number changes.",
+        "The application continues, and the operation keeps its state.",
+    ),
     Rule(
         "*: store",
-        "a store or a join of streams is added, removed, or gets another name than you gave it",
-        "continues with a warning: a new one begins with the next record. That of a topic's table keeps its rows",
-    ),
-    Rule("", "a new store for the groups of a table that exists", "refused: it would subtract rows that it lacks"),
-    Rule("", "statements in another order, or a join with a copy is removed", CONTINUES),
-    Rule(
-        "",
-        "a new join needs a copy of a table that has rows",
-        "continues with a copy that its task has. Otherwise it continues in the task of the table, with a warning if"
-        " results can differ. It is refused if its other side is a table with rows in another task",
+        "You add or remove a store or a join of streams, or you change the name that you gave it.",
+        "The application continues with a warning. An added or renamed store begins empty, with the next record.",
     ),
     Rule(
         "",
-        "a join that had a copy is removed, and added again later",
-        "continues with its copy if it is by foreign key, or if the table was removed with it. Otherwise as a new join",
+        "You rename the store of a table that you read from a topic.",
+        "The application continues, and the table keeps its rows.",
     ),
-    Rule("", "a table begins anew while a join by foreign key goes on with its copy", "continues with an empty copy"),
-    Rule("", "topics are joined that had different tasks", "refused, unless an app with copies can copy one side"),
-    Rule("", "nothing joins the topics of a task any more", "refused, except in an app that has or had copies"),
     Rule(
-        "stream table global_table: topic key value; join: other",
-        "a store gets only other topics, another operation, or text instead of JSON",
+        "",
+        "You group a table that the application already has, and aggregate the groups in a new store.",
+        "The start is refused, because the store would subtract rows that it has never added.",
+    ),
+    Rule(
+        "",
+        "You reorder the statements of your code, or remove a join that has a copy.",
+        CONTINUES,
+    ),
+    Rule(
+        "",
+        "You add a join that needs a copy of a table with rows. The task of the join already has that copy.",
+        "The application continues, and the join uses the existing copy.",
+    ),
+    Rule(
+        "",
+        "You add a join that needs a copy of a table with rows. The task of the join lacks that copy.",
+        "The application continues, and the join runs in the task of the table. If that can change results, the"
+        " application logs a warning.",
+    ),
+    Rule(
+        "",
+        "You add a join that needs a copy of a table with rows, and that copy does not exist. The other side of the"
+        " join is a table with rows in another task.",
+        REFUSED,
+    ),
+    Rule(
+        "",
+        "You remove a join that has a copy, and add the join again in a later version.",
+        "The join continues with its old copy if it joins by foreign key, or if you removed the copied table together"
+        " with the join. Otherwise, the join counts as one that you add.",
+    ),
+    Rule(
+        "",
+        "A table begins again with an empty store, and you keep a join by foreign key that has a copy of the table.",
+        "The application continues, and the copy begins empty, too.",
+    ),
+    Rule(
+        "",
+        "You join topics that different tasks have processed so far.",
+        "The start is refused, unless the application already uses copies and can copy one side of the join.",
+    ),
+    Rule(
+        "",
+        "You separate topics that one task has processed together, for example by removing their only join.",
+        "The start is refused, unless the application uses copies or has used them before.",
+    ),
+    Rule(
+        "stream table global_table: topic; join: other",
+        "You replace all the topics from which a store gets its records.",
+        REFUSED,
+    ),
+    Rule(
+        "stream table global_table: key value",
+        "You use a store for another operation, or change the format of its keys or values, for example from JSON to"
+        " text.",
         REFUSED,
     ),
     Rule(
         "join: other",
-        "other types on a side of a join",
-        REFUSED,
+        "You change the key type or value type on one side of a join that stores records.",
+        "The start is refused if the join would encode its records in another way.",
         _has_other_stored_types,
+        problem="other types on a side of a join",
     ),
     Rule(
         "stream table global_table repartition: partitions",
-        "more partitions",
-        "refused if there is state. `partitions=` counts only when a topic is created",
+        "You add partitions to a topic.",
+        "The start is refused if the tasks that read the topic have state. Changing `partitions=` adds no partitions,"
+        " because the argument applies only when a topic is created.",
     ),
     Rule(
         "stream table global_table: timestamp",
-        "`timestamp=` added or removed",
-        "refused before windows and joins of streams",
+        "You add or remove `timestamp=`.",
+        "The start is refused if the records of the topic reach windows or a join of two streams.",
         _has_other_timestamp,
+        problem="timestamp= added or removed",
     ),
     Rule(
         "windowed_by: windows; tumbling: size tz; hopping: size advance; sliding: difference; session: gap",
-        "other windows, or another time zone",
+        "You change the kind, size, advance, gap or time zone of windows.",
         REFUSED,
     ),
     Rule(
-        "join: within before after", "another `within`, `before` or `after`", REFUSED, _make_difference_test("within")
+        "join: within before after",
+        "You change `within`, `before` or `after` of a join.",
+        REFUSED,
+        _make_difference_test("within"),
+        problem="another within, before or after",
     ),
-    Rule("join: how", "another `how`", "refused for two streams and for two tables", _make_difference_test("how")),
-    Rule("join: other", "swapped sides", "refused, except in an inner or outer join of tables by key", _is_swapped),
+    Rule(
+        "join: how",
+        "You change `how` of a join.",
+        "The start is refused if you join two streams or two tables.",
+        _make_difference_test("how"),
+        problem="another how",
+    ),
+    Rule(
+        "join: other",
+        "You swap the two sides of a join.",
+        "The start is refused, unless the join is an inner or outer join of two tables by key.",
+        _is_swapped,
+        problem="swapped sides",
+    ),
     Rule(
         "tumbling hopping sliding session join: grace",
-        "a longer `grace`",
-        "refused, except in inner joins, in joins with a table, and if `retention` has kept the windows",
+        "You make `grace` longer.",
+        "The application continues for inner joins, for joins with a table, and for windows whose old `retention`"
+        " covers the longer `grace`. Otherwise, the start is refused.",
         _reopens_windows,
+        problem="a longer grace",
     ),
     Rule(
         "tumbling hopping sliding session join: grace",
-        "a shorter `grace`",
-        "refused if other windows get results that wait for it",
+        "You make `grace` shorter.",
+        "The start is refused if results wait for the end of `grace` and then go to other windows. Results wait in"
+        " windows with `final()`, and in left and outer joins.",
         lambda old, new: _is_longer("grace", old, new) and _has_waiting_results(old) and new.arguments["feeds_windows"],
+        problem="a shorter grace",
     ),
     Rule(
         "join: grace",
-        "no `grace` any more in a join with a table",
+        "You remove `grace` from a join of a stream with a table.",
         REFUSED,
         lambda old, new: old.operation == "table_lookup" and old.has_state and not new.has_state,
+        problem="no grace any more in a join with a table",
     ),
     Rule(
         "final:",
-        "no `final()` any more, or `final()` instead of `retention`",
+        "You remove `final()`, or replace `retention` with `final()`.",
         REFUSED,
         _has_refused_change_of_final,
+        problem="no final() any more, or final() instead of retention",
     ),
     Rule(
         "table to_table count reduce aggregate: ttl",
-        "a new or shorter `ttl`",
+        "You add a `ttl`, or make a `ttl` shorter.",
         REFUSED,
         lambda old, new: _is_longer("ttl", old, new),
+        problem="a new or shorter ttl",
     ),
     Rule(
         "table: history",
-        "a new `history`",
+        "You add `history` to a table.",
         REFUSED,
         lambda old, new: old.arguments["history"] is None and new.arguments["history"] is not None,
+        problem="a new history",
     ),
     Rule(
         "windowed_by: retention",
-        "other changes of `ttl`, `history`, `retention` and `final()`",
-        "continues. What is deleted does not come back",
+        "You change `ttl`, `history`, `retention` or `final()` in any other way.",
+        "The application continues. State that is already deleted does not come back.",
     ),
     Rule(
         "",
-        "an internal topic is removed or gets other records, or an operation moves to its other side",
-        "refused while records wait in it. If its results go on, also while processes of the old version run",
+        "You remove an internal topic, or change which records it gets. Or you move an operation from before an"
+        " internal topic to after it, or the other way.",
+        "The start is refused while records wait in the topic. If you keep the results that the topic feeds, the"
+        " start is also refused while processes of the old version run.",
     ),
 )
 

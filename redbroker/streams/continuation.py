@@ -268,7 +268,7 @@ def _check_change(
             # Only tables and aggregates have "ttl" or "final". They are named with store=, other nodes with name=.
             argument = "store" if "ttl" in new.arguments or "final" in new.arguments else "name"
             alternative += f"let it begin anew with another {argument}=…, or "
-        raise build_refusal(application_id, f"{new.name!r} has {rule.change.replace('`', '')}", alternative)
+        raise build_refusal(application_id, f"{new.name!r} has {rule.problem}", alternative)
 
 
 def _describe_change(old: StatefulNode | None, new: StatefulNode, *, lacks_records: bool) -> str | None:

@@ -44,6 +44,14 @@ def test_each_argument_of_each_operation_is_decided() -> None:
     assert {each for each in decided if each[0] != "*"} - arguments == set()
 
 
+def test_the_manual_gets_sentences_and_each_refusal_names_its_problem() -> None:
+    for rule in RULES:
+        for cell in (rule.change, rule.result):
+            assert cell[0].isupper(), cell
+            assert cell.endswith("."), cell
+        assert bool(rule.problem) == (rule.refuses is not None), rule.change
+
+
 class Deployed:
     """Starts versions one after the other, as far as their descriptions decide."""
 
