@@ -14,23 +14,6 @@ from tests.support.postgres import INITDB, Postgres
 from tests.support.programs import ROOT
 from tests.support.tools import missing
 
-ASYNC_EXAMPLE = """\
-from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
-
-engine = create_async_engine("sqlite+aiosqlite:///shop.db")
-Session = async_sessionmaker(engine)
-
-app = RedBroker()
-orders = app.topic("orders", key=str, value=dict)
-outbox = app.outbox(engine)
-
-
-async def buy(customer: str) -> None:
-    async with Session.begin() as db:
-        db.add(Order(customer=customer))
-        await outbox.add(db, orders, {"customer": customer}, key=customer)
-"""
-
 
 def read_examples(page: str) -> list[str]:
     return re.findall(r"^```python\n(.*?)^```", (ROOT / "docs" / page).read_text(), re.M | re.S)
@@ -69,7 +52,7 @@ async def test_the_event_of_an_order_reaches_the_handler(
 async def test_an_async_session_stores_an_order_with_its_event(names: dict[str, Any]) -> None:
     run_examples(names, read_examples("guides/outbox.md")[0])
     async_names = dict(names)
-    run_examples(async_names, ASYNC_EXAMPLE)
+    run_examples(async_names, read_examples("guides/outbox.md")[1])
     try:
         await async_names["buy"]("ann")
         async with async_names["app"].test() as t:
