@@ -159,8 +159,7 @@ class RecordProcessor:
         pending_result = None
         try:
             result = await handler.run(decoded.value, context, results)
-            if result is SKIPPED:
-                self._counts.skipped += 1
+            if result is SKIPPED:  # the inbox has counted it
                 return
             if result_topic is not None and result is not None:
                 partition = TopicPartition(record.topic, record.partition)

@@ -46,7 +46,7 @@ COUNTERS = {
     "handled": "Records whose handler returned.",
     "retried": "Failed attempts at records after which a retry follows.",
     "dead": "Records given up as dead letters. With exactly_once, they count before their transaction is committed.",
-    "skipped": "Records skipped because they could not be decoded, or by the option inbox of their handler.",
+    "skipped": "Records skipped because they could not be decoded.",
     "unhandled": "Records of a type for which the group has no handler.",
     "inbox_skipped": "Records and jobs that an inbox has recognised as handled before.",
 }

@@ -77,7 +77,8 @@ async def test_each_event_has_all_its_effects_once_or_none(database: Any, engine
         assert len(await t.records("dead")) == len(failures) - len(succeeding) > 0
         [health] = app.health()["subscriptions"]
     assert column(engine, INVOICES) == mailed == succeeding
-    assert health["handled"] == health["skipped"] == health["inbox_skipped"] == len(succeeding)
+    assert health["handled"] == health["inbox_skipped"] == len(succeeding)
+    assert health["skipped"] == 0  # an alert reports these records as undecodable
 
 
 @pytest.mark.parametrize("driver", DRIVERS)
@@ -276,7 +277,7 @@ with app.test() as t:
         t.send(orders, 1, key="ann", headers={"outbox-id": "orders/1"})
         t.advance(10)
     [health] = app.health()["subscriptions"]
-    print(t.sent(sent), health["retried"], health["handled"], health["skipped"])
+    print(t.sent(sent), health["retried"], health["handled"], health["inbox_skipped"])
 """
 
 
@@ -315,10 +316,10 @@ async def test_a_group_switches_from_is_new_and_replays_on_purpose(engine: sa.En
         return health["handled"], health["skipped"], health["inbox_skipped"]
 
     assert await deliver([1, 1], with_option=False) == (2, 0, 1)
-    assert await deliver([1, 2], with_option=True) == (1, 1, 1)
-    assert await deliver([1, 1, 3], with_option=True, replay="tax") == (2, 1, 1)
+    assert await deliver([1, 2], with_option=True) == (1, 0, 1)
+    assert await deliver([1, 1, 3], with_option=True, replay="tax") == (2, 0, 1)
     assert await deliver([1, 2], with_option=False, replay="tax") == (2, 0, 1)
-    assert await deliver([1, 2, 3], with_option=True) == (0, 3, 3)
+    assert await deliver([1, 2, 3], with_option=True) == (0, 0, 3)
     assert column(engine, INVOICES) == [1, 2, 1, 3, 2]
 
 
