@@ -18,6 +18,7 @@ from redbroker.streams.operators.key_windows import KeyWindowView
 from redbroker.streams.operators.sessions import Sessions
 from redbroker.streams.operators.sliding import Sliding
 from redbroker.streams.operators.time_windows import FinalTimeWindows, TimeWindowUpdates
+from redbroker.streams.operators.window_tombstones import WindowTombstones
 from redbroker.streams.stores.window_store import WindowView
 from redbroker.streams.table import Table
 from redbroker.streams.values.windowed_key import WindowedKey, make_windowed_serde
@@ -125,7 +126,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             return merge(key, so_far, value)
 
         checked_update = warn_if_return_missing(function, update)
-        takes_none = bool(declares_none(function))  # the value is its second parameter, as if the first were a key
+        takes_none = declares_none(function)  # the value is its second parameter, as if the first were a key
         return self._aggregate("reduce", lambda: None, checked_update, merge, store, takes_none=takes_none)
 
     @overload
@@ -199,7 +200,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         update_with_key = warn_if_return_missing(update, adapt_to_key(update, extra_arguments=1))
         # Only sessions call the merge function. For other windows, `update` is a placeholder.
         merge_with_key = adapt_to_key(merge or update, extra_arguments=1)
-        takes_none = bool(declares_none(update, extra_arguments=1))
+        takes_none = declares_none(update, extra_arguments=1)
         return self._aggregate("aggregate", initial, update_with_key, merge_with_key, store, takes_none=takes_none)
 
     def _aggregate(
@@ -210,7 +211,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         merge: Callable[[Any, Any, Any], Any],
         store: str | None,
         *,
-        takes_none: bool = False,
+        takes_none: bool | None = False,
     ) -> Flow[Any, Any]:
         """Add a windowed aggregate to the topology, whose functions all take the key.
 
@@ -232,7 +233,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             is_final=self._is_final,
             retention_ms=self._retention_ms or 0,
             late_topic=self._late_topic,
-            takes_none=takes_none,
+            tombstones=WindowTombstones(name, update, takes_none=takes_none),
             uses_value=operation != "count",
         )
 

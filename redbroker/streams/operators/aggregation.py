@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from redbroker.streams.operators.window_tombstones import WindowTombstones
     from redbroker.streams.values.serdes import Serde
 
 
@@ -23,7 +24,7 @@ class Aggregation:
     is_final       each window has one result, when it closes. Otherwise each record has one
     retention_ms   how long a window is kept at least; see `Grouped.windowed_by`
     late_topic     the topic for late records
-    takes_none     `update` declares that it takes None, so it gets records without a value, except in sliding windows
+    tombstones     decides about records without a value, except in sliding windows, which always skip them
     uses_value     `update` passes the value to a function of the application, which may change it
     """
 
@@ -37,5 +38,5 @@ class Aggregation:
     is_final: bool
     retention_ms: int
     late_topic: str | None
-    takes_none: bool = False
+    tombstones: WindowTombstones
     uses_value: bool = True

@@ -67,7 +67,7 @@ class KeyWindows(Operator):
         self._value = aggregation.result
         self._initial = aggregation.initial
         self._update = aggregation.update
-        self._skips_none = self.needs_value or not aggregation.takes_none
+        self._tombstones = aggregation.tombstones
         self._decoded: dict[bytes, tuple[bytes, list[KeyWindow]]] = {}  # keys with many windows: stored, and decoded
         self._is_final = aggregation.is_final
         self._close_ms = close_ms
@@ -92,7 +92,10 @@ class KeyWindows(Operator):
 
         Unless only final results are wanted, each change of a window is forwarded.
         """
-        records = self._counts.skip_incomplete(self._name, records, needs_value=self._skips_none)
+        if self.needs_value:
+            records = self._counts.skip_incomplete(self._name, records, needs_value=True)
+        else:
+            records = self._tombstones.skip_incomplete(records, self._counts)
         if not records.keys:
             return
         fields: list[Any] = list(map(self._key.encode, records.keys))

@@ -6,6 +6,7 @@ from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.operators.key_windows import Change, KeyWindows
+from redbroker.streams.operators.window_tombstones import REFUSED
 from redbroker.streams.stores.key_window import KeyWindow, get_end_ms, get_start_ms
 
 if TYPE_CHECKING:
@@ -58,7 +59,13 @@ class Sessions(KeyWindows):
                 old_aggregate = decode(old_session.data)  # same bounds as before: an update, not a replacement
             else:
                 changes.append((old_session, None, decode(old_session.data)))
-        aggregate = self._update(key, value, aggregate)
+        if value is None:
+            aggregate = self._tombstones.offer(key, aggregate)
+            if aggregate is REFUSED:
+                self._counts.add(self._name, "skipped")
+                return [], False
+        else:
+            aggregate = self._update(key, value, aggregate)
         session = KeyWindow(start_ms, end_ms, time_ms=end_ms, data=encode(aggregate))
         windows[first:last] = [] if session.data is None else [session]
         return [*changes, (session, aggregate, old_aggregate)], False

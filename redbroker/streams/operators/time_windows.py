@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.streams.functions import IMMUTABLE_TYPES, copy_if_mutable
 from redbroker.streams.operator import Operator
 from redbroker.streams.operators.late import LateRecords
+from redbroker.streams.operators.window_tombstones import REFUSED
 from redbroker.streams.records import Records
 from redbroker.streams.stores.store import TIME
 from redbroker.streams.values.windowed_key import WindowedKey
@@ -49,7 +50,7 @@ class TimeWindowAggregate(Operator):
         self._initial = aggregation.initial
         self._update = aggregation.update
         self._shares_values = aggregation.uses_value and windows.advance_ms < windows.size_ms
-        self._needs_value = not aggregation.takes_none
+        self._tombstones = aggregation.tombstones
         self._retention_ms = aggregation.retention_ms
 
     @property
@@ -59,7 +60,7 @@ class TimeWindowAggregate(Operator):
 
     async def process(self, records: Records) -> None:
         """Add each record to its open windows, and report it as late if one of its windows has closed."""
-        records = self._counts.skip_incomplete(self._name, records, needs_value=self._needs_value)
+        records = self._tombstones.skip_incomplete(records, self._counts)
         if not records.keys:
             return
         self._batch.expect_results(self._name, len(records.keys) * self.windows.size_ms // self.windows.advance_ms)
@@ -95,6 +96,11 @@ class TimeWindowAggregate(Operator):
         if not self._shares_values or IMMUTABLE_TYPES.issuperset(map(type, values)):
             return update
         return lambda key, value, aggregate: update(key, copy_if_mutable(value), aggregate)
+
+    def _count_refused(self, indexes: set[int]) -> None:
+        """Count the tombstones with these indexes as skipped: once each, however many windows they have."""
+        if indexes:
+            self._counts.add(self._name, "skipped", len(indexes))
 
     async def _load_windows(
         self, fields: Sequence[bytes], starts: Sequence[int], indexes: Sequence[int]
@@ -137,6 +143,8 @@ class TimeWindowUpdates(TimeWindowAggregate):
         old_values = []
         new_values = []
         new_times_ms = []
+        new_indexes = []
+        refused_indexes: set[int] = set()
         for start, index in zip(starts, indexes, strict=True):
             window, _ = windows[start]
             field = fields[index]
@@ -149,15 +157,25 @@ class TimeWindowUpdates(TimeWindowAggregate):
                 old_aggregate = decode(stored[TIME.size :])
                 aggregate = decode(stored[TIME.size :])  # a second copy, which `update` may change
                 time_ms = max(time_ms, TIME.unpack_from(stored)[0])
-            aggregate = update(keys[index], values[index], aggregate)
+            if values[index] is None:
+                aggregate = self._tombstones.offer(keys[index], aggregate)
+                if aggregate is REFUSED:
+                    refused_indexes.add(index)
+                    continue
+            else:
+                aggregate = update(keys[index], values[index], aggregate)
             data = encode(aggregate)
             window.put(field, None if data is None else TIME.pack(time_ms) + data)
             new_keys.append(WindowedKey(keys[index], start, ends[start]))
             old_values.append(old_aggregate)
             new_values.append(aggregate)
             new_times_ms.append(time_ms)
-        headers = [records.headers[index] for index in indexes]
-        now_ms = [records.now_ms[index] for index in indexes]
+            new_indexes.append(index)
+        self._count_refused(refused_indexes)
+        if not new_indexes:
+            return
+        headers = [records.headers[index] for index in new_indexes]
+        now_ms = [records.now_ms[index] for index in new_indexes]
         await self.forward(Records(new_keys, new_values, new_times_ms, headers, now_ms, old=old_values))
 
     async def advance(self, now_ms: int) -> bool:
@@ -194,6 +212,7 @@ class FinalTimeWindows(TimeWindowAggregate):
         initial = self._initial
         update = self._choose_update(values)
         fields: list[Any] = self._key.encode_all(keys)
+        refused_indexes: set[int] = set()
         for window, window_indexes in (await self._load_windows(fields, starts, indexes)).values():
             aggregates: dict[bytes, Any] = {}
             latest_ms: dict[bytes, int] = {}
@@ -205,14 +224,22 @@ class FinalTimeWindows(TimeWindowAggregate):
                 field = fields[index]
                 time_ms = times_ms[index]
                 aggregate = aggregates[field]
-                if aggregate is None:
+                is_first = aggregate is None
+                if is_first:
                     aggregate = initial()
+                if values[index] is None:
+                    aggregate = self._tombstones.offer(keys[index], aggregate)
+                    if aggregate is REFUSED:
+                        refused_indexes.add(index)
+                        continue
+                else:
+                    aggregate = update(keys[index], values[index], aggregate)
+                aggregates[field] = aggregate
+                if is_first or time_ms > latest_ms[field]:
                     latest_ms[field] = time_ms
-                elif time_ms > latest_ms[field]:
-                    latest_ms[field] = time_ms
-                aggregates[field] = update(keys[index], values[index], aggregate)
             for field, data in zip(aggregates, map(encode, aggregates.values()), strict=True):
                 window.put(field, None if data is None else TIME.pack(latest_ms[field]) + data)
+        self._count_refused(refused_indexes)
 
     async def advance(self, now_ms: int) -> bool:
         """Forward the results of closed windows in the order of time, then key, and delete them.
