@@ -12,6 +12,7 @@ from typing_extensions import TypeVar
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.streams.failures import check_failures
 from redbroker.base.durations import Span
+from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.flow import add_source
 from redbroker.streams.global_table import GlobalTable
 from redbroker.streams.nodes import OnFailure, build_topology_error
@@ -232,6 +233,7 @@ class StreamSources(ABC):
         # Import these modules now, so that the start need not. Apps without streams never load them.
         from redbroker.app.streams import runner, topics  # noqa: F401
 
+        check_topic_argument("topic", topic)
         failure_policy = check_failures(topic, on_failure, dlq)
         if topic not in self.topics:
             configs = {"cleanup.policy": "compact"} if is_table else None
