@@ -91,6 +91,16 @@ async def test_services_with_shared_declarations_exchange_records(capsys: pytest
 
 
 @pytest.mark.usefixtures("shared_topics")
+async def test_a_stream_has_the_types_of_a_shared_declaration() -> None:
+    names = execute("import revenue, shop_topics")
+    revenue = names["revenue"]
+    async with revenue.app.test() as t:
+        for cents in (500, 200):
+            await t.send(revenue.orders, names["shop_topics"].Order(1, cents), key="ann")
+        assert await revenue.app.query("revenue").get("ann") == 700
+
+
+@pytest.mark.usefixtures("shared_topics")
 @pytest.mark.parametrize("target", ["billing:app", "mailer:app"])
 def test_asyncapi_lists_only_what_a_service_uses(target: str, capsys: pytest.CaptureFixture[str]) -> None:
     print_asyncapi(target)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import runpy
 from pathlib import Path
@@ -42,6 +43,8 @@ async def run_examples(page: str) -> dict[str, Any]:
         await run(block.replace("asyncio.run(main())", "await main()"), f"{page}, block {number}", names)
         for test in re.findall(r"^async def (test_\w+)", block, re.M):
             await names[test]()
+        for test in re.findall(r"^def (test_\w+)", block, re.M):
+            await asyncio.to_thread(names[test])
         apps += [value for value in names.values() if isinstance(value, RedBroker) and value not in apps]
     assert [warning for app in apps for warning in list_shape_warnings(app.topology, "app")] == []
     return names
@@ -78,6 +81,8 @@ async def test_another_app_reads_the_counts(
         await until_settled(app)
     await names["print_counts"]()
     assert capsys.readouterr().out.splitlines() == ["2", "{'be': 2}", "be 2"]
+    for _ in range(2):  # each call has its own event loop
+        assert await asyncio.to_thread(names["read_count"], "be") == 2
 
 
 async def test_the_examples_of_windows_run() -> None:
@@ -113,6 +118,18 @@ async def test_the_examples_of_joins_run() -> None:
         await t.advance(900)
         assert sorted(await t.sent("paid")) == [b"false", b"true"]
         assert await t.sent("amounts") == [b"10"]
+
+
+async def test_the_left_join_shows_what_the_inner_join_drops() -> None:
+    app = (await run_examples("guides/stream-joins.md"))["app"]
+    async with app.test() as t:
+        await t.send("customers", {"city": "Rome"}, key="ann")
+        for customer in ("ann", "bob"):
+            await t.send("orders", {"customer": customer}, key="1")
+        await t.advance(1)
+        await t.send("customers", {"city": "Oslo"}, key="bob")
+        assert await t.sent("deliveries") == [b'{"customer":"ann","city":"Rome"}']
+        assert await t.sent("orders-without-customer") == [b'{"customer":"bob","known":false}']
 
 
 async def test_the_examples_of_the_details_run() -> None:
