@@ -27,10 +27,11 @@ class Failures:
     continues = False
     """Whether the app continues after a failed record of one of its topics."""
 
-    def find_upstream(self, node: Node) -> dict[Node, Source | None]:
+    def find_upstream(self, node: Node, *, only_causes: bool = False) -> dict[Node, Source | None]:
         """Return a node and all nodes that lead to it, also through internal topics. This base class finds none.
 
-        The value is the node's source if it reads a topic of the app, and otherwise None.
+        The value is the node's source if it reads a topic of the app, and otherwise None. `only_causes` leaves out
+        what leads to the node only through a table that a stream looks up.
         """
         return {}
 

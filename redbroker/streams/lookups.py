@@ -153,10 +153,8 @@ def _compute_delays(topology: Topology) -> dict[Node, int | None]:
     """Return how long after their time the results of each node can come, in all tasks. None if they come at once."""
     delays_ms: dict[Node, int | None] = {}
     for node in topology.nodes:
-        parents = node.parents
-        if node.operation == "table_lookup":
-            parents = parents[:1]  # changes of the table cause no results
-        elif not parents and node.topic in topology.internal:
+        parents = node.causing_parents
+        if not parents and node.topic in topology.internal:
             sink, _ = topology.internal[node.topic]
             parents = (sink,)
         input_delays_ms = [delay_ms for parent in parents if (delay_ms := delays_ms[parent]) is not None]
@@ -172,8 +170,7 @@ def _list_in_task(node: Node) -> list[Node]:
     """Return a node, and all nodes of the same task whose records cause its results."""
     nodes = [node]
     for child in nodes:  # the loop appends to the list
-        parents = child.parents[:1] if child.operation == "table_lookup" else child.parents
-        nodes += [parent for parent in parents if parent not in nodes]
+        nodes += [parent for parent in child.causing_parents if parent not in nodes]
     return nodes
 
 

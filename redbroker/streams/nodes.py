@@ -109,6 +109,11 @@ class Node:
         return self if self.original is None else self.original.get_declared()
 
     @property
+    def causing_parents(self) -> tuple[Node, ...]:
+        """The parents whose records cause its results. The changes of a table that a stream looks up cause none."""
+        return self.parents[:1] if self.operation == "table_lookup" else self.parents
+
+    @property
     def depends_on_time(self) -> bool:
         """Whether its results depend on the stream time, or on the order of the records of different topics."""
         has_windows = self.format is not None and bool(self.format.window)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import operator
+import re
 from typing import Any
 
 import pytest
 
-from redbroker import RedBroker
+from redbroker import RedBroker, tumbling
 from redbroker.app.retries import parse_history
 from redbroker.app.testing.app_test import AppTest
 from redbroker.base.errors import KafkaError
@@ -62,6 +64,64 @@ async def test_by_default_the_app_stops_before_the_record() -> None:
         await until(lambda: instance_of(app).failure is raised.value)
         assert await results(t) == [("a", 1.0)]
         assert not app.health()["healthy"]
+
+
+def add_inverses(numbers: Any) -> None:
+    """Add up 1/value behind an internal topic. That fails for 0."""
+    numbers.group_by(lambda value: "all").aggregate(lambda: 0, lambda value, total: total + 1 / value).to("out")
+
+
+def invert_final_sums(numbers: Any) -> None:
+    """Send 1/sum of each closed window. That fails for 0, at a time when no record is processed."""
+    windows = numbers.group_by_key().windowed_by(tumbling("1s")).final()
+    windows.reduce(operator.add).map(lambda total: 1 / total).to("out")
+
+
+@pytest.mark.parametrize("add_failing_step", [add_inverses, invert_final_sums])
+@pytest.mark.parametrize("table_policy", [{}, {"dlq": "rows.dlq"}, {"on_failure": "skip"}])
+@pytest.mark.parametrize("is_rekeyed", [False, True])
+async def test_a_table_that_is_looked_up_does_not_decide_about_failures_behind_the_join(
+    app: RedBroker, add_failing_step: Any, table_policy: dict[str, Any], is_rekeyed: bool
+) -> None:
+    numbers = app.stream("in", partitions=1, dlq="in.dlq")
+    if is_rekeyed:
+        numbers = numbers.select_key(lambda key, value: key)
+    rows = app.table("rows", partitions=1, **table_policy)
+    add_failing_step(numbers.join(rows, lambda number, row: number))
+    async with app.test() as t:
+        await t.send("rows", 1, key="a", timestamp_ms=1)
+        for number, time_ms in (0, 2), (2, 5_000), (4, 10_000):
+            await t.send("in", number, key="a", timestamp_ms=time_ms)
+        assert await t.sent("in.dlq") == [b"0"]
+        first_result, *_ = await t.sent("out")
+        assert first_result == b"0.5"
+
+
+@pytest.mark.parametrize(
+    ("continuing_topics", "sources_to_fix"),
+    [
+        ([], "the stream of one and the table of two"),
+        (["rows"], "the stream of one and the table of two"),
+        (["one"], "the table of two"),
+        (["two"], "the stream of one"),
+    ],
+)
+async def test_the_error_names_the_sources_that_need_a_dlq(continuing_topics: list[str], sources_to_fix: str) -> None:
+    async def fail_one_record(topics_with_dlq: list[str]) -> list[Any]:
+        app = RedBroker(application_id="test")
+        dlqs = dict.fromkeys(topics_with_dlq, "dead")
+        one = app.stream("one", partitions=1, dlq=dlqs.get("one"))
+        two = app.table("two", partitions=1, dlq=dlqs.get("two"))
+        rows = app.table("rows", partitions=1, dlq=dlqs.get("rows"))
+        add_inverses(one.merge(two.to_stream()).join(rows, lambda number, row: number, how="left"))
+        async with app.test() as t:
+            await t.send("one", 0, key="a")
+            return await t.sent("dead")
+
+    with pytest.raises(KafkaError, match=rf"on_failure='skip' for {sources_to_fix}\.$"):
+        await fail_one_record(continuing_topics)
+    named_topics = re.findall(r"of (\w+)", sources_to_fix)
+    assert await fail_one_record(continuing_topics + named_topics) == [b"0"]
 
 
 @pytest.mark.parametrize(

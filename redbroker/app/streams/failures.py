@@ -83,6 +83,15 @@ def suggest_string_values(source: Source, record: ConsumerRecord, error: Excepti
     return f". The value is read as JSON. If all values are text: value=str for the stream of {source.topic}"
 
 
+def _format_sources(sources: Sequence[Source]) -> str:
+    """Name sources for a message, sorted by topic: "the table of customers and the stream of orders"."""
+    names = []
+    for source in sorted(sources, key=lambda source: source.topic):
+        kind = "table" if source.is_table else "stream"
+        names.append(f"the {kind} of {source.topic}")
+    return " and ".join(names)
+
+
 class StreamFailures(Failures):
     """Decides about failed records as the app has declared for each source, with `on_failure` and `dlq`."""
 
@@ -125,10 +134,11 @@ class StreamFailures(Failures):
                 len(deleted_offsets),
             )
 
-    def find_upstream(self, node: Node) -> dict[Node, Source | None]:
+    def find_upstream(self, node: Node, *, only_causes: bool = False) -> dict[Node, Source | None]:
         """Return a node and all nodes that lead to it, also through internal topics.
 
         The dict maps a node that reads one of the app's own, not internal, topics to its `Source`, and others to None.
+        `only_causes` leaves out what leads to the node only through a table that a stream looks up.
         """
         upstream: dict[Node, Source | None] = {}
         queue = [node]
@@ -137,7 +147,7 @@ class StreamFailures(Failures):
                 continue
             upstream[current] = None
             if current.parents:
-                queue += current.parents
+                queue += current.causing_parents if only_causes else current.parents
                 continue
             source = self._topology.sources[str(current.topic)]
             if source.internal:
@@ -177,11 +187,12 @@ class StreamFailures(Failures):
         own_sources = [source for source in origins if source.topic == record.topic]
         hint = suggest_string_values(own_sources[0], record, error) if own_sources else ""
         reason = f"{format_error(error)}{format_error_location(error)}{hint}"
-        if any(source.on_failure == "raise" for source in origins):
+        stopping_sources = [source for source in origins if source.on_failure == "raise"]
+        if stopping_sources:
             raise KafkaError(
                 ErrorCode.INVALID_RECORD,
                 f"{name} cannot be processed: {reason}. The streams stop before it. Fix: correct the function or the"
-                f" record, or set dlq=… or on_failure='skip' for the stream of {origins[0].topic}.",
+                f" record, or set dlq=… or on_failure='skip' for {_format_sources(stopping_sources)}.",
             ) from error
         reason = ". ".join([reason, *getattr(error, "__notes__", ())])
         dlq = next((source.dlq for source in own_sources or origins if source.on_failure == "dead-letter"), None)

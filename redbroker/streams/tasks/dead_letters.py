@@ -133,9 +133,10 @@ class DeadLetters:
         origins = self._find_origins(parent)
         record = await self._search_record(origins, key, value)
         # "raise" means to stop before the wrong record, but this one is committed already. So use the `on_failure` of
-        # the join's other sources, if they continue.
+        # the join's other sources, if they continue. That includes a table that is only looked up.
         if any(origin.on_failure == "raise" for origin in origins):
-            continuing_origins = [origin for origin in self._find_origins(node) if origin.on_failure != "raise"]
+            sources = self._failures.find_upstream(node).values()
+            continuing_origins = [source for source in sources if source is not None and source.on_failure != "raise"]
             origins = continuing_origins or origins
         if record is None:
             self.report_result(node, key, value, error, origins)
@@ -146,7 +147,7 @@ class DeadLetters:
         """Skip a failed value that no producer wrote, or make a dead letter of it. Raises if the app must stop.
 
         Its "topic" is `<application>:<operation>`, a name that no topic can have. `origins` decide what happens; by
-        default all sources before the node.
+        default all sources whose records can reach the node.
         """
         task = self._task
         record = ConsumerRecord(
@@ -199,8 +200,12 @@ class DeadLetters:
             )
 
     def _find_origins(self, node: Node) -> list[Source]:
-        """Return the sources of the application whose records can reach a node, also through internal topics."""
-        return [source for source in self._failures.find_upstream(node).values() if source is not None]
+        """Return the sources of the application whose records can reach a node, also through internal topics.
+
+        A table that a stream looks up is not among them, because the records behind that join are the stream's.
+        """
+        upstream = self._failures.find_upstream(node, only_causes=True)
+        return [source for source in upstream.values() if source is not None]
 
     async def _load_original(self, record: ConsumerRecord, origins: Sequence[Source]) -> ConsumerRecord | None:
         """Read the producer's record that has caused `record`, which is from an internal topic.
