@@ -123,7 +123,7 @@ class Inbox:
         def is_inserted(rows: list[Any]) -> bool:
             is_new = any(inserted_id == row_id for (inserted_id,) in rows)
             if not is_new:
-                self._count_skip(event, call)
+                self._count_skip(event, call, calls_is_new=not is_shared)
             elif isinstance(event, BatchRecord):
                 self._warn_if_record_fails(event)
             return is_new
@@ -151,14 +151,14 @@ class Inbox:
                 names = subscription.earlier_groups
         return [self._make_row_id(_identify(event, self._declared, earlier_group=name)) for name in names]
 
-    def _count_skip(self, event: Context | BatchRecord | Job, call: HandlerCall | None) -> None:
+    def _count_skip(self, event: Context | BatchRecord | Job, call: HandlerCall | None, *, calls_is_new: bool) -> None:
         """Count a repeated event for the subscription or queue that runs, and log the first one.
 
         Warn of each skip that may lose an effect.
         """
         if call is not None and call.counts is not None:
             call.counts.inbox_skipped += 1
-        warning = _describe_doubtful_skip(event)
+        warning = _describe_doubtful_skip(event, calls_is_new=calls_is_new)
         if warning is not None:
             log.warning("%s", warning)
             return
@@ -273,8 +273,12 @@ def _describe_reader(event: Context | BatchRecord | Job) -> str:
     return f"Group {_get_group(event)!r} of {event._topic}"
 
 
-def _describe_doubtful_skip(event: Context | BatchRecord | Job) -> str | None:
-    """Return a warning if a skipped event is a retry, was resent, or is a dead letter. Otherwise return None."""
+def _describe_doubtful_skip(event: Context | BatchRecord | Job, *, calls_is_new: bool) -> str | None:
+    """Return a warning if a skipped event is a retry, was resent, or is a dead letter. Otherwise return None.
+
+    A retry or a resent event is doubtful only if the handler `calls_is_new` itself. The option `inbox` never commits
+    the row of an event without the work.
+    """
     record = event.record
     skip = f"{_describe_reader(event)} skips {record.topic}:{record.partition}:{record.offset}"
     if isinstance(event, Job):
@@ -284,7 +288,7 @@ def _describe_doubtful_skip(event: Context | BatchRecord | Job) -> str | None:
         topic = event._topic
         stored = event._stored
     is_resent = read_original_position(stored, topic) is not None or bool(read_rerun_id(stored))
-    if event.attempt > 1 or is_resent:
+    if calls_is_new and (event.attempt > 1 or is_resent):
         return (
             f"{skip}, a retry or a resent dead letter, because its inbox knows the event. That is right if an earlier"
             " attempt has done the work. If that attempt has committed inbox.is_new without the work, the effect is"

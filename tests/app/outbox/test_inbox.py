@@ -251,6 +251,33 @@ async def test_skipping_a_dead_letter_that_was_sent_back_to_its_group_is_a_warni
     assert count_warnings(caplog, "a retry or a resent dead letter") == 1
 
 
+async def test_the_option_inbox_skips_a_resent_record_without_a_warning(
+    engine: sa.Engine, valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = RedBroker(valkey.unix_url)
+    orders = app.topic("orders", value=str, partitions=1)
+    billed = []
+    dead_letters = []
+
+    @orders.subscribe(group="billing", inbox=app.inbox(engine))
+    def bill(value: str, ctx: Context) -> None:
+        billed.append(value)
+
+    @orders.subscribe(group="shipping", dlq="dead")
+    async def ship(value: str) -> None:
+        raise ValueError
+
+    app.topic("dead", partitions=1).subscribe(group="monitor")(lambda value: dead_letters.append(value))
+    async with app:
+        await orders.send("first")
+        await until(lambda: len(dead_letters) == 1)
+        await resend(valkey, "dead", "--all")
+        await orders.send("second")
+        await until(lambda: "second" in billed)
+    assert billed == ["first", "second"]
+    assert count_warnings(caplog, "is_new") == 0
+
+
 async def test_a_resent_job_is_its_original(engine: sa.Engine, valkey: Server) -> None:
     app = RedBroker(valkey.unix_url)
     inbox = app.inbox(engine)
