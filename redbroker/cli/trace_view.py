@@ -101,7 +101,9 @@ def _render_outcome(line: Line, outcome: Outcome, group_chars: int) -> Iterator[
 
 def _describe_repair(line: Line, outcome: Outcome, letter_arguments: str) -> Iterator[str]:
     """Yield the command that repairs an open dead letter, and what the user must know about it."""
-    if outcome.repair == "resend to group":
+    if outcome.is_handled:
+        yield f"repair: redbroker dlq dismiss {letter_arguments}"
+    elif outcome.repair == "resend to group":
         yield f"repair: redbroker dlq resend {letter_arguments} --only-failed-group"
     elif outcome.repair == "resend to all":
         yield f"repair: redbroker dlq resend {letter_arguments}"

@@ -10,7 +10,7 @@ from random import Random
 
 import pytest
 
-from redbroker import RedBroker, Retry
+from redbroker import Consumer, Producer, RedBroker, Retry
 from redbroker.operations.trace.lines import DONE_MEANING
 from redbroker.remote import channel
 from tests.support.command import as_json, command, failure
@@ -46,6 +46,26 @@ async def run_shop(url: str, handled: list[str], *, is_broken: bool) -> None:
         if is_broken:
             await orders.send("two books", key="order-7")
         await until(lambda: len(handled) >= expected_count)
+
+
+def test_a_dead_letter_whose_record_was_handled_again_is_to_be_dismissed(storage: Server) -> None:
+    handled: list[str] = []
+    asyncio.run(run_shop(storage.unix_url, handled, is_broken=True))
+    asyncio.run(send_again(storage.unix_url))
+    asyncio.run(run_shop(storage.unix_url, handled, is_broken=False))
+    [repair] = [line for line in command("trace", "order-7").lines if "repair:" in line]
+    assert repair == "    repair: redbroker dlq dismiss orders.dlq 0:0"
+    assert command(*shlex.split(repair)[2:], "--yes").code == 0
+    [record] = as_json("trace", "order-7")["records"]
+    assert [row["state"] for row in record["groups"]] == ["done", "done"]
+
+
+async def send_again(url: str) -> None:
+    """Send the order again as a Kafka client does: with the headers of its dead letter, which stays open."""
+    async with Consumer("orders.dlq", storage=url, auto_offset_reset="earliest") as consumer:
+        letter = await anext(aiter(consumer))
+    async with Producer(url) as producer:
+        await producer.send("orders", letter.value, key=letter.key, headers=letter.headers)
 
 
 def test_a_trace_shows_the_group_that_has_failed_and_its_command_repairs_it(storage: Server) -> None:

@@ -7,11 +7,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Literal, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict
 
 import orjson
 
-from redbroker.admin.reports.applications import get_application_store
+from redbroker.admin.reports.applications import get_application_store, load_application
+from redbroker.admin.reports.stream_backlog import Backlog, load_backlog
 from redbroker.base.errors import UsageError
 from redbroker.base.retry_topics import list_retry_stems
 from redbroker.base.types import split_into_chunks
@@ -78,6 +79,8 @@ class ProgressRow(TypedDict):
     is_dead_letter_topic_missing: bool
     records: list[ShareRecordRow]
     """The requested records, if it is a share group."""
+    backlog: NotRequired[Backlog]
+    """What waits in the internal topics of a stream application, if the request has the option `times`."""
 
 
 class Progress(TypedDict):
@@ -95,6 +98,8 @@ class Progress(TypedDict):
 async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
     """Return a row for each group that reads the topic of a record in the option `records`, a JSON list.
 
+    The option `times` is a JSON list with the timestamps of the records. With it, stream applications get a `backlog`.
+
     Records of topics that the reader may not read are ignored. Raises `UsageError` for a wrong option.
     """
     await engine.topics.reload()
@@ -110,6 +115,10 @@ async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
             *(_load_rows(engine, name, records_by_topic, request) for name in chunk)
         ):
             rows += group_rows
+    if "times" in request.options:
+        times_ms = _parse_times(request.options["times"])
+        for row_chunk in split_into_chunks(rows, AT_ONCE):
+            await asyncio.gather(*(_add_backlog(engine, row, times_ms, request) for row in row_chunk))
     asked_groups = _parse_groups(request.options.get("groups", "[]"))
     visible_groups = [name for name in asked_groups if request.sees_group(name)]
     return {
@@ -118,6 +127,31 @@ async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
         "visible_groups": visible_groups,
         "missing_groups": sorted(set(visible_groups) - set(names)),
     }
+
+
+async def _add_backlog(engine: Engine, row: ProgressRow, times_ms: Collection[int], request: ReportRequest) -> None:
+    """Add `backlog` to the row of a stream application, if records wait in its internal topics."""
+    if row["kind"] != "consumer" or await get_application_store(engine).read(row["group"]) is None:
+        return
+    application = await load_application(engine, row["group"])
+    backlog = await load_backlog(engine, application, row["topic"], times_ms, is_running=row["members"] > 0)
+    if backlog is not None:
+        backlog["topics"] = list(filter(request.sees_topic, backlog["topics"]))
+        row["backlog"] = backlog
+
+
+def _parse_times(option: str) -> list[int]:
+    """Parse the option `times`. Raises `UsageError` unless it is a list of up to `RECORDS_MAX` timestamps."""
+    error = UsageError(f"the option times is a list of up to {RECORDS_MAX} timestamps")
+    try:
+        times_ms = orjson.loads(option)
+    except ValueError:
+        raise error from None
+    if not isinstance(times_ms, list) or len(times_ms) > RECORDS_MAX:
+        raise error
+    if not all(isinstance(time_ms, int) for time_ms in times_ms):
+        raise error
+    return times_ms
 
 
 def _parse_groups(option: str) -> list[str]:

@@ -28,6 +28,7 @@ from redbroker.operations.dead_letters.retries import RETRY_TOPIC
 from redbroker.operations.trace.copies import find_corrected_original
 from redbroker.operations.trace.copy_reader import CopyReader, has_lost_records_since, select_dead_letter_topics
 from redbroker.operations.trace.forwarded import find_forwarded, separate_forwarded
+from redbroker.operations.trace.lines import RecordPosition
 from redbroker.operations.trace.moved_retries import separate_moved_retries
 from redbroker.operations.trace.outcomes import GroupProgress
 from redbroker.operations.trace.renamed import merge_renamed_groups, rename_dead_letters
@@ -38,7 +39,6 @@ if TYPE_CHECKING:
     from redbroker.engine.log.dead_letter_marks import DeadLetterState
     from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.trace.copies import Copy, Original
-    from redbroker.operations.trace.lines import RecordPosition
 
 ROUNDS_MAX = 3
 NO_MEMBERS = "No process of this group runs."
@@ -70,15 +70,21 @@ class Evidence:
     """Those of `visible_groups` that do not exist."""
 
 
-async def load_evidence(cluster: Cluster, found_copies: Sequence[Copy], may_read: Callable[[str], bool]) -> Evidence:
-    """Load the other copies of these records, and how far each group has come with them. Raises KafkaError."""
+async def load_evidence(
+    cluster: Cluster, found_copies: Sequence[Copy], may_read: Callable[[str], bool], *, with_backlogs: bool = False
+) -> Evidence:
+    """Load the other copies of these records, and how far each group has come with them. Raises KafkaError.
+
+    `with_backlogs` adds what waits in the internal topics of stream applications, which can take some seconds.
+    """
     if not found_copies:
         return Evidence([])
     reader = CopyReader(cluster, {copy.original for copy in found_copies})
     renames = await load_visible_renames(cluster)
     evidence = Evidence(list(found_copies))
     for _ in range(ROUNDS_MAX):
-        next_round = _Round(cluster, reader, rename_dead_letters(evidence.copies, renames), may_read)
+        copies = rename_dead_letters(evidence.copies, renames)
+        next_round = _Round(cluster, reader, copies, may_read, with_backlogs=with_backlogs)
         await next_round.run()
         evidence = next_round.evidence
         if not next_round.needs_another:
@@ -115,8 +121,15 @@ class _Round:
     """Takes the three steps once, beginning with the copies that are known."""
 
     def __init__(
-        self, cluster: Cluster, reader: CopyReader, copies: list[Copy], may_read: Callable[[str], bool]
+        self,
+        cluster: Cluster,
+        reader: CopyReader,
+        copies: list[Copy],
+        may_read: Callable[[str], bool],
+        *,
+        with_backlogs: bool,
     ) -> None:
+        self._with_backlogs = with_backlogs
         self._cluster = cluster
         self._reader = reader
         self._may_read = may_read
@@ -175,9 +188,14 @@ class _Round:
             elif self._select_readable([copy.original.position.topic]):
                 topic_name, partition, _ = copy.original.position
                 records.add(NamedRecord(topic_name, partition, offset=0, job_id=""))  # any offset finds its groups
+        times_ms = {copy.position: copy.record.timestamp for copy in self.evidence.copies}
         for chunk in split_into_chunks(sorted(records), RECORDS_MAX):
-            option = orjson.dumps([tuple(record) for record in chunk]).decode()
-            report = await self._cluster.load_report(catalog.ALL_GROUPS_PROGRESS, records=option)
+            options = {"records": orjson.dumps([tuple(record) for record in chunk]).decode()}
+            if self._with_backlogs:
+                positions = {RecordPosition(record.topic, record.partition, record.offset) for record in chunk}
+                chunk_times_ms = [times_ms[position] for position in positions & times_ms.keys()]
+                options["times"] = orjson.dumps(chunk_times_ms).decode()
+            report = await self._cluster.load_report(catalog.ALL_GROUPS_PROGRESS, **options)
             self.evidence.reads_all_topics = report["reads_all_topics"] and self._may_read_any_name
             for row in report["rows"]:
                 if self._cluster.caller.sees_group(row["group"]):
@@ -192,6 +210,8 @@ class _Round:
         progress.share_records = {**progress.share_records, **records}
         progress.skipped_ends = dict(row["skipped_ends"])
         progress.takes_reruns = row["takes_reruns"]
+        if "backlog" in row:
+            progress.backlogs = [*progress.backlogs, row["backlog"]]
         if row["is_paused"]:
             progress.idle_reason = "The queue is paused."
         elif not row["members"]:

@@ -16,7 +16,8 @@ State = Literal[
 """What became of a record in one group.
 
     done       the group has passed the record, and no retry or open dead letter of it is stored
-    waiting    the group has not finished it. A consumer group may be handling it, because it only stores commits
+    waiting    the group has not finished it. A consumer group may be handling it, because it only stores commits.
+               In a stream application, it can also wait in an internal topic
     running    a member of a queue or share group has locked it
     delayed    it is a job that is not due yet
     retrying   an attempt has failed, and another one follows
@@ -74,6 +75,8 @@ class Outcome:
     """Whether it is a group of `subscribe` that has passed the record, so that running it again makes sense."""
     repair: Repair = "resend to group"
     """The repair that works for `dead_letter`."""
+    is_handled: bool = False
+    """Whether the group has handled the record since its open dead letter. Then offer to dismiss, and no `repair`."""
 
 
 @dataclass(frozen=True, slots=True)

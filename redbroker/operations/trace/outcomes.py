@@ -2,6 +2,8 @@
 
 A copy is open for a group if the group has not finished it, or if it is an open dead letter. The newest open copy gives
 the state. Without one, the newest closed dead letter does. Without that, the record is done.
+
+A stream application is done only if nothing that the record has caused can wait in one of its internal topics.
 """
 
 from __future__ import annotations
@@ -17,6 +19,7 @@ from redbroker.operations.trace.lines import Outcome
 
 if TYPE_CHECKING:
     from redbroker.admin.reports.progress import ShareRecordRow
+    from redbroker.admin.reports.stream_backlog import Backlog
     from redbroker.engine.log.dead_letter_marks import DeadLetterState
     from redbroker.operations.trace.copies import Copy, Original
     from redbroker.operations.trace.lines import RecordPosition, Repair
@@ -68,6 +71,8 @@ class GroupProgress:
     """Its retry topics and its dead-letter topic, as far as they are known to be deleted."""
     doubt: str = ""
     """A sentence that says why a retry or dead letter may have been missed, or nothing."""
+    backlogs: Sequence[Backlog] = ()
+    """What waits in the internal topics behind this topic, if it is a stream application: one for each request."""
 
 
 def decide_outcome(
@@ -90,6 +95,8 @@ def decide_outcome(
         outcome = _describe_finished(progress, deliveries)
     elif newest_open.kind == "dead letter":
         detail = _explain_repetition(progress, newest_open, letters, deliveries)
+        if detail == HANDLED_AGAIN and (in_backlog := _describe_backlog(progress, deliveries)):
+            detail = f"It was sent again. {in_backlog.detail}"
         outcome = Outcome(progress.group, "dead", newest_open.attempts, newest_open.error, detail=detail)
     else:
         outcome = _describe_unfinished(progress, newest_open)
@@ -98,9 +105,12 @@ def decide_outcome(
         outcome = replace(outcome, state="unknown", detail=MOVED_RETRY)
     if progress.doubt and newest_open is None and outcome.state in ("done", "resent", "dismissed"):
         outcome = replace(outcome, state="unknown", detail=progress.doubt)
+    if outcome.state == "done" and (in_backlog := _describe_backlog(progress, deliveries)):
+        outcome = in_backlog
     if letters:
         letter = (open_letters or letters)[-1]
         outcome = replace(outcome, dead_letter=letter.position, repair=_choose_repair(progress, letter))
+        outcome = replace(outcome, is_handled=outcome.detail == HANDLED_AGAIN)
     has_original = any(copy.kind == "original" for copy in deliveries)
     return replace(outcome, can_rerun=progress.takes_reruns and has_original and not unfinished)
 
@@ -200,6 +210,23 @@ def _explain_repetition(
     if BEHIND_HEADER in dict(letter.record.headers):
         return MAYBE_HANDLED_AGAIN
     return ""
+
+
+def _describe_backlog(progress: GroupProgress, deliveries: Sequence[Copy]) -> Outcome | None:
+    """Return the outcome of a record that a stream application has read, or None if none of its results can wait."""
+    times_ms = {copy.record.timestamp for copy in deliveries}
+    names = ", ".join(sorted({name for backlog in progress.backlogs for name in backlog["topics"]}))
+    place = f"the internal topic {names}" if names else "an internal topic"
+    if "," in names:
+        place = f"the internal topics {names}"
+    activity = progress.idle_reason or "The application runs."
+    if any(times_ms.intersection(backlog["times_ms"]) for backlog in progress.backlogs):
+        detail = f"It was read, but a record with its timestamp still waits in {place}. {activity}"
+        return Outcome(progress.group, "waiting", detail=detail)
+    if not all(backlog["is_exact"] for backlog in progress.backlogs):
+        detail = f"It was read, but its results may be among the records that wait in {place}. {activity}"
+        return Outcome(progress.group, "unknown", detail=detail)
+    return None
 
 
 def _describe_unfinished(progress: GroupProgress, copy: Copy) -> Outcome:

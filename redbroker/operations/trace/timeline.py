@@ -49,7 +49,7 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
     ]
     try:
         delayed = await find_delayed_copies(cluster, search.query, search.progress.ends, may_read)
-        evidence = await load_evidence(cluster, copies + delayed.copies, may_read)
+        evidence = await load_evidence(cluster, copies + delayed.copies, may_read, with_backlogs=True)
     except KafkaError as error:
         note = OLD_WORKER_NOTE
         if error.code is not ErrorCode.UNSUPPORTED_VERSION:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from typing import Any, get_args
 from urllib.parse import parse_qs, urlencode, urlsplit
 
@@ -79,6 +80,25 @@ def short_steps(monkeypatch: pytest.MonkeyPatch) -> None:
 def list_lines(markup: str) -> list[str]:
     """Return the text of each card of a time line."""
     return [plain(card) for card in re.findall(r"<article.*?</article>", markup, re.S)]
+
+
+async def handle_payment_again(connection: Connection) -> None:
+    """Send the payment again with the headers of its dead letter, which stays open, and let shipping pass it."""
+    failure = build_failure("shipping", "LookupError: no carrier", f"payments/0/0/{PLACED_MS + 250}")
+    later_ms = int(time.time() * 1_000) + 1_000
+    async with Producer(connection) as producer:
+        await producer.send("payments", b"paid", key=b"ann", headers={"order": "7"} | failure, timestamp_ms=later_ms)
+    await connection.engine.offsets.commit("shipping", [Commit("payments", 0, 2)])
+
+
+def test_a_dead_letter_whose_message_was_handled_again_leads_to_dismissing(site: Site) -> None:
+    site.run(fill)
+    site.run(handle_payment_again)
+    browser = TextBrowser(site, "/trace?value=7")
+    assert "Repair…" not in browser.text
+    assert Page(browser.response.text).links["Dismiss…"] == "/dead-letters/payments.dlq/0/0#dismiss"
+    browser.follow("Dismiss…")
+    assert 'id="dismiss"' in browser.response.text
 
 
 def test_the_time_line_says_what_each_group_did_and_leads_to_the_repair(site: Site) -> None:

@@ -362,3 +362,21 @@ def test_a_kafka_login_gets_states_within_its_permissions(tmp_path: Path) -> Non
             return list_states(timeline)[0] == {}
 
         asyncio.run(until(sees_no_group))  # although the dead letter names the group
+
+
+@virtual_time
+async def test_the_key_of_a_job_finds_it_and_does_not_make_jobs_wait_for_each_other(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    tasks = app.queue("tasks", concurrency=8)
+
+    @tasks.function
+    async def write_invoice(number: int) -> None:
+        await asyncio.sleep(20)
+
+    async with app:
+        await write_invoice.send(1042)
+        for _ in range(2):
+            await write_invoice.options(key="order-1042").send(1042)
+        await asyncio.sleep(5)
+        timeline = await trace(OverRedis(app.connection.engine), "order-1042")
+    assert [line.outcomes[0].state for line in timeline.lines] == ["running", "running"]
