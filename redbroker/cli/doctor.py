@@ -157,6 +157,8 @@ def _print_report(facts: StorageFacts, findings: list[Finding], *, strict: bool)
         screen.print(
             f"no risk found, but {format_count(note_count, 'note')}, which --strict does not accept", style="red"
         )
+    elif note_count:
+        screen.print("✓ no risk found, apart from the notes above", style="yellow")
     else:
         screen.print("✓ no risk found", style="green")
 
