@@ -26,7 +26,7 @@ def produce(folder: Path, topic: str, lines: str, *options: str) -> None:
     assert command("produce", topic, "-p", "0", "-k", ":", "--file", str(folder / "lines"), *options).code == 0
 
 
-async def run_shop(url: str, handled: list[str], *, is_broken: bool) -> None:
+async def run_shop(url: str, handled: list[str], *, is_broken: bool, repeat_count: int = 1) -> None:
     """Run billing and shipping until both have got an order. The broken shop also sends that order."""
     app = RedBroker(url)
     orders = app.topic("orders", value=str, key=str, partitions=1)
@@ -41,7 +41,7 @@ async def run_shop(url: str, handled: list[str], *, is_broken: bool) -> None:
         if is_broken:
             raise ValueError("no address")
 
-    expected_count = 2 if is_broken else 3
+    expected_count = 2 if is_broken else 2 + repeat_count
     async with app:
         if is_broken:
             await orders.send("two books", key="order-7")
@@ -52,7 +52,7 @@ def test_a_dead_letter_whose_record_was_handled_again_is_to_be_dismissed(storage
     handled: list[str] = []
     asyncio.run(run_shop(storage.unix_url, handled, is_broken=True))
     asyncio.run(send_again(storage.unix_url))
-    asyncio.run(run_shop(storage.unix_url, handled, is_broken=False))
+    asyncio.run(run_shop(storage.unix_url, handled, is_broken=False, repeat_count=2))
     [repair] = [line for line in command("trace", "order-7").lines if "repair:" in line]
     assert repair == "    repair: redbroker dlq dismiss orders.dlq 0:0"
     assert command(*shlex.split(repair)[2:], "--yes").code == 0

@@ -115,7 +115,7 @@ async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
             *(_load_rows(engine, name, records_by_topic, request) for name in chunk)
         ):
             rows += group_rows
-    if "times" in request.options:
+    if request.options.get("times"):
         times_ms = _parse_times(request.options["times"])
         for row_chunk in split_into_chunks(rows, AT_ONCE):
             await asyncio.gather(*(_add_backlog(engine, row, times_ms, request) for row in row_chunk))

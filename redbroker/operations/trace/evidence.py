@@ -190,12 +190,13 @@ class _Round:
                 records.add(NamedRecord(topic_name, partition, offset=0, job_id=""))  # any offset finds its groups
         times_ms = {copy.position: copy.record.timestamp for copy in self.evidence.copies}
         for chunk in split_into_chunks(sorted(records), RECORDS_MAX):
-            options = {"records": orjson.dumps([tuple(record) for record in chunk]).decode()}
+            option = orjson.dumps([tuple(record) for record in chunk]).decode()
+            times_option = ""
             if self._with_backlogs:
                 positions = {RecordPosition(record.topic, record.partition, record.offset) for record in chunk}
                 chunk_times_ms = [times_ms[position] for position in positions & times_ms.keys()]
-                options["times"] = orjson.dumps(chunk_times_ms).decode()
-            report = await self._cluster.load_report(catalog.ALL_GROUPS_PROGRESS, **options)
+                times_option = orjson.dumps(chunk_times_ms).decode()
+            report = await self._cluster.load_report(catalog.ALL_GROUPS_PROGRESS, records=option, times=times_option)
             self.evidence.reads_all_topics = report["reads_all_topics"] and self._may_read_any_name
             for row in report["rows"]:
                 if self._cluster.caller.sees_group(row["group"]):
