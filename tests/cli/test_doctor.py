@@ -23,7 +23,7 @@ def test_exit_codes_for_a_risk_a_note_and_an_unreachable_server() -> None:
         result = command("doctor", "--storage", server.url)
         assert result.code == 0
         assert "there are no replicas" in result.out
-        assert "no risk found" in result.out
+        assert result.lines[-1] == "✓ no risk found, apart from the notes above"
         result = command("doctor", "--strict", "--storage", server.url)
         assert result.code == 3  # the note
         assert "✓" not in result.out
