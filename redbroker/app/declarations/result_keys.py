@@ -1,6 +1,6 @@
 """Whether the keys of a handler's records fit its topic `to`. Each result is sent with the key of its record.
 
-A record without a key fits any type. So different types are only certain to fail if the records must have keys.
+A record without a key fits any type, and a handler may return no result. So different types need not fail.
 """
 
 from __future__ import annotations
@@ -26,14 +26,11 @@ class KeyedTopic(Protocol):
     _encodings: tuple[Encoding, Encoding]
 
 
-def check_result_keys(source: KeyedTopic, target: KeyedTopic, *, is_key_required: bool) -> None:
-    """Warn if no key of `source` fits `target`. With `is_key_required`, no record can succeed: raise TypeError."""
+def check_result_keys(source: KeyedTopic, target: KeyedTopic) -> None:
+    """Log a warning if no key of `source` fits `target`."""
     mismatch = describe_key_mismatch(source, target)
-    if mismatch is None:
-        return
-    if is_key_required:
-        raise TypeError(mismatch)
-    warn_once(mismatch)
+    if mismatch is not None:
+        warn_once(mismatch)
 
 
 def describe_key_mismatch(source: KeyedTopic, target: KeyedTopic) -> str | None:

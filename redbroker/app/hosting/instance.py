@@ -290,16 +290,13 @@ class Instance:
         stack.push_async_callback(wait_for_positions, self._restartable_runners)
 
     def _check_result_keys(self) -> None:
-        """Warn of each `to` that cannot take the keys of its handler. Raises TypeError if records must have keys."""
+        """Warn of each `to` that cannot take the keys of its handler."""
         topics = self._declared.topics
         for subscription in self._declared.subscriptions:
             source = topics[subscription.topic.name]
             target = topics.get(subscription.options["to"] or "")
-            if target is None:
-                continue
-            stored_topics = [self.connection.engine.topics.get(topic.name) for topic in (source, target)]
-            is_key_required = any(topic is not None and topic.compacted for topic in stored_topics)
-            check_result_keys(source, target, is_key_required=is_key_required)
+            if target is not None:
+                check_result_keys(source, target)
 
     async def _create_topics(self) -> None:
         """Create the topics of the app and its streams that are missing, and the share groups of its queues.

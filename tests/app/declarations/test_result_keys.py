@@ -1,4 +1,4 @@
-"""A `to=` whose keys cannot fit shows at the start, and is refused only if records without a key are ruled out."""
+"""A `to=` whose keys cannot fit shows at the start, and is refused only if it is a typed topic."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from pydantic import BaseModel, RootModel
 
 from redbroker import RedBroker, SerializationError
 from redbroker.app.declarations.result_keys import describe_key_mismatch
+from redbroker.client.config import warn_once
 from redbroker.client.types import ConsumerRecord
 
 
@@ -84,14 +85,20 @@ def test_a_typed_topic_that_the_declared_key_cannot_fit_is_refused() -> None:
 
 
 @pytest.mark.parametrize("compacted", ["orders", "invoices"])
-async def test_the_start_fails_if_records_must_have_keys(compacted: str) -> None:
+async def test_a_handler_without_results_works_beside_a_compacted_topic(
+    compacted: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_once.cache_clear()
     app = RedBroker()
     configs = {compacted: {"cleanup.policy": "compact"}}
-    app.topic("orders", key=str, configs=configs.get("orders")).subscribe(group="g", to="invoices")(lambda order: order)
+    handled: list[bytes] = []
+    orders = app.topic("orders", key=str, configs=configs.get("orders"))
+    orders.subscribe(group="g", to="invoices")(lambda order: handled.append(order))
     app.topic("invoices", key=int, configs=configs.get("invoices"))
-    with pytest.raises(TypeError, match="orders has key=str, and invoices has key=int"):
-        async with app.test():
-            pass
+    async with app.test() as t:
+        assert "orders has key=str, and invoices has key=int" in caplog.text
+        await t.send(orders, b"tea", key="ann")
+    assert handled == [b"tea"]
 
 
 @pytest.mark.parametrize("by_name", [True, False])
