@@ -31,7 +31,6 @@ from redbroker.app.jobs.limits import parse_limit
 from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
-from redbroker.app.outbox.default_poll import DEFAULT_POLL
 from redbroker.app.retries import Retry
 from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import runs_in_app_loop
@@ -291,7 +290,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         return SentJob(str(id), self._sender)
 
     def outbox(
-        self, database: Any, *, poll: Duration = DEFAULT_POLL, lock: Duration = "10s", strict: bool = False
+        self, database: Any, *, poll: Duration | None = "20ms", lock: Duration = "10s", strict: bool = False
     ) -> Outbox:
         """Declare the outbox, which sends events and jobs only if a transaction of your database commits.
 
@@ -299,11 +298,13 @@ class RedBroker(StreamSources, EarlierAttributes):
         outbox.add(session, orders, Order(id=1), key="42")  # within a transaction
 
         database  an engine of SQLAlchemy, synchronous or async, or the alias of a Django database, such as "default"
-        poll      how long the relay, which sends the stored rows, waits while the table is empty. If you omit it, an
-                  idle relay on PostgreSQL waits for a notification instead
+        poll      how long the relay, which sends the stored rows, waits while the table is empty. With None, an idle
+                  relay on PostgreSQL waits for a notification instead, on one more connection
         lock      if the process that sends dies or hangs, another one continues after this time
-        strict    `add` raises if it knows that `send` would reject an event, as too large, or if a session has two
-                  connections to the database. `is_new` then raises for the latter, too. By default they only warn
+        strict    refuse what by default only logs a warning. `add` raises if it knows that `send` would reject an
+                  event, as too large. `add` and `is_new` raise if a session has two connections to the database, or
+                  if the query of its URL names another database. After Redis has lost all its data, the relay waits
+                  for `redbroker outbox move`
 
         Raises RuntimeError if the app is running, ValueError if it has an outbox already, and `SettingsError` with
         `acks=0` or `acks=1`. Raises TypeError or ValueError for an unsupported `database`. See docs/guides/outbox.md.

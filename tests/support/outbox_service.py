@@ -100,7 +100,7 @@ async def main(storage: str, address: str, library: str, step: str, name: str, f
 
     app = RedBroker(storage, session_timeout_ms=2_000, heartbeat_interval_ms=200)
     orders = app.topic("orders", key=str, value=int, partitions=1)
-    outbox = app.outbox(engine, lock="1s")
+    outbox = app.outbox(engine, poll=None, lock="1s")
     inbox = app.inbox(engine)
 
     async def bill(number: int, ctx: Context) -> None:

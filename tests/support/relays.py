@@ -18,11 +18,11 @@ from redbroker.app.outbox.events import Event, send_event
 class Service:
     """An app with an outbox and the topics `orders` and `audit`. The key of a value is its part before the colon."""
 
-    def __init__(self, storage: str, database: Any, **options: Any) -> None:
+    def __init__(self, storage: str, database: Any, poll: str | None = None, **options: Any) -> None:
         self.app = RedBroker(storage)
         configs = {"max.message.bytes": 2_000}
         self.topics = {name: self.app.topic(name, key=str, value=str, configs=configs) for name in ("orders", "audit")}
-        self.outbox = self.app.outbox(database, **options)
+        self.outbox = self.app.outbox(database, poll=poll, **options)
 
     def add(self, db: Any, *values: str, topic: str = "orders") -> None:
         for value in values:

@@ -59,18 +59,18 @@ class TableState(NamedTuple):
 
     cluster: Cluster | None
     is_locked: bool
-    has_rows: bool
     has_foreign_rows: bool
 
 
-def decide(table: TableState, cluster: Cluster, *, has_address: bool, was_owner: bool) -> Verdict:
+def decide(table: TableState, cluster: Cluster, *, has_address: bool, owned_id: str | None, strict: bool) -> Verdict:
     """Return what a relay of `cluster` does with a table.
 
-    Without `has_address`, it has the default storage. With `was_owner`, the table has been its cluster's while it ran.
+    Without `has_address`, it has the default storage. `owned_id` is the cluster id that the table had when this relay
+    last owned it. With `strict`, a Redis that has lost all its data counts as another cluster.
 
     own       the table belongs to its cluster, so it sends all rows
     claim     the table has no cluster, and gets this one
-    replace   the table gets this cluster, because a developer or a test run has emptied the Redis of this machine
+    replace   the table gets this cluster, because the Redis of its earlier one has lost all its data
     borrow    it sends only the rows that were added with its storage
     wait      a relay that names no cluster holds the lock, so it is too early to claim the table
     refuse    it sends nothing, and leaves the lock to a relay that can send the rows
@@ -81,10 +81,17 @@ def decide(table: TableState, cluster: Cluster, *, has_address: bool, was_owner:
         return "refuse" if table.has_foreign_rows else "borrow"
     if table.cluster.id == cluster.id:
         return "own"
-    if was_owner or table.is_locked:
+    has_same_address = table.cluster.address == cluster.address
+    # A table with another id than `owned_id` was moved, so the relay must not take it back.
+    has_lost_data = has_same_address if owned_id is None else table.cluster.id == owned_id
+    if has_lost_data:
+        if strict:
+            return "refuse"
+        if not cluster.id:  # Redis gets its next id when a process starts
+            return "own"
+        return "refuse" if table.is_locked else "replace"
+    if owned_id is not None or table.is_locked:
         return "refuse"
-    if table.cluster.address == cluster.address:  # the rows of both clusters have the same mark
-        return "replace" if cluster.machine and cluster.id and not table.has_rows else "refuse"
     return "borrow" if has_address and not table.has_foreign_rows else "refuse"
 
 

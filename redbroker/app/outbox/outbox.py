@@ -10,7 +10,6 @@ from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.jobs.function import FunctionSender
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.database import AsyncTransaction, Database
-from redbroker.app.outbox.default_poll import DEFAULT_POLL
 from redbroker.app.outbox.event_checks import EventChecks
 from redbroker.app.outbox.events import Event, make_job_event, make_record_event
 from redbroker.app.outbox.marks import add_marks
@@ -45,14 +44,16 @@ class Outbox:
     `app.outbox(…)` returns it. A relay in the running app sends the stored rows. See docs/guides/outbox.md.
     """
 
-    def __init__(self, declared: Declarations, database: Any, poll: Duration, lock: Duration, *, strict: bool) -> None:
+    def __init__(
+        self, declared: Declarations, database: Any, poll: Duration | None, lock: Duration, *, strict: bool
+    ) -> None:
         declared.check_not_running("an outbox", "declare it")
         if declared.relay is not None:
             raise ValueError("The app has an outbox already. Fix: declare it once, and import it.")
         acks = declared.config.acks
         if acks in (0, 1):
             raise SettingsError(f"With acks={acks}, the outbox would delete events that can be lost. Fix: remove acks.")
-        poll_ms = None if poll is DEFAULT_POLL else to_ms("poll", poll, min_ms=1)
+        poll_ms = None if poll is None else to_ms("poll", poll, min_ms=1)
         lock_ms = to_ms("lock", lock, min_ms=1_000)
         self._declared = declared
         self._database = Database(database)
@@ -63,7 +64,7 @@ class Outbox:
 
         def create_relay() -> Relay:
             self._database.schema.use_current_context()
-            return Relay(declared, self._database, poll_ms, lock_ms, self._usage)
+            return Relay(declared, self._database, poll_ms, lock_ms, self._usage, strict=strict)
 
         declared.relay = create_relay
         declared.unsent_jobs = UnsentJobs(declared.sender, self._database, self._usage)

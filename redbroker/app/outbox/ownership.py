@@ -44,7 +44,6 @@ READ_OWNER = "SELECT owner FROM redbroker_relay WHERE id = 'cluster'"
 HAS_FOREIGN_ROWS = "EXISTS (SELECT 1 FROM redbroker_outbox WHERE NOT ({own_rows}))"
 READ_STATE = f"""SELECT ({READ_OWNER}),
     EXISTS (SELECT 1 FROM redbroker_relay WHERE id = 'relay' AND owner <> ? AND until_ms >= NOW_MS),
-    EXISTS (SELECT 1 FROM redbroker_outbox),
     {HAS_FOREIGN_ROWS}"""
 IS_UNSERVED = "NOT EXISTS (SELECT 1 FROM redbroker_relay WHERE id IN ('relay', 'cluster'))"
 HAS_LIVING_RELAY = "EXISTS (SELECT 1 FROM redbroker_relay WHERE id = 'relay' AND until_ms >= NOW_MS)"
@@ -56,6 +55,10 @@ REPLACE = "UPDATE redbroker_relay SET owner = ?, until_ms = NOW_MS WHERE id = 'c
 MOVE_FIX = (
     "Fix: check REDBROKER_STORAGE_URL and the key prefix. If they are right, as after Redis has lost its data, run"
     " `redbroker outbox move MODULE:APP`."
+)
+FOLLOWS_REDIS = (
+    "The outbox belonged to {earlier}, and now sends its events to {cluster}. Redis has lost all its data, or its"
+    " address leads to another server. To keep the events in the table in this case, use app.outbox(…, strict=True)."
 )
 FOREIGN_ROWS_IN_TEST = (
     "The outbox has events that were not added by this test. They stay in the table, and only the test's events are"
@@ -95,14 +98,15 @@ class Ownership:
     refusal   why the relay may send nothing, or None
     """
 
-    def __init__(self, sender: Sender, sql: Statements) -> None:
+    def __init__(self, sender: Sender, sql: Statements, *, strict: bool) -> None:
         self.refusal: str | None = None
         self._sender = sender
         self._sql = sql
+        self._strict = strict
         self._test_rows = _match_test_rows(sender)
         self.rows = VisibleRows(sql, self._test_rows)
         self._allowed_marks: set[str] | None = None  # None: it may send all rows
-        self._was_owner = False
+        self._owned_id: str | None = None  # the table's cluster id, when this relay last sent all rows
         self._has_searched_foreign_rows = False
         self._embedded_marks: set[str] | None = None
         self._stored_owner: str | None = None  # as last read, if this relay sends all rows
@@ -126,22 +130,25 @@ class Ownership:
         table_cluster = None if stored is None else Owner.from_json(stored).cluster
         table = TableState(table_cluster, *map(bool, facts))
         settings = self._sender.engine.settings
-        verdict = decide(table, cluster, has_address=has_address(settings), was_owner=self._was_owner)
+        verdict = decide(
+            table, cluster, has_address=has_address(settings), owned_id=self._owned_id, strict=self._strict
+        )
         if verdict == "own":
             self._stored_owner = stored
         elif verdict == "claim":
             await self._become_owner(CLAIM, cluster)
         elif verdict == "replace":
             await self._become_owner(REPLACE, cluster, stored)
-            if self._stored_owner is not None:
-                log.warning("The outbox was empty and unused, so it moves from %s to %s.", table.cluster, cluster)
         elif verdict == "borrow" and table.cluster is not None:
             warn_once(
                 f"The outbox belongs to {table.cluster}, but this process uses {cluster}. It sends only events that"
                 f" were added with its own address, and only while no others wait. {MOVE_FIX}"
             )
         is_owner = self._stored_owner is not None
-        self._was_owner |= is_owner
+        if self._stored_owner is not None:
+            self._owned_id = Owner.from_json(self._stored_owner).cluster.id
+            if table_cluster is not None and table_cluster.id != cluster.id:
+                warn_once(FOLLOWS_REDIS.format(earlier=table_cluster, cluster=cluster))
         self._allowed_marks = None if is_owner else own_marks
         self.refusal = None
         if verdict == "refuse":

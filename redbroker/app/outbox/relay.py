@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, Any, Literal
 from redbroker.app.calls.runner import Runner
 from redbroker.app.outbox.backlog import Backlog, count_backlog
 from redbroker.app.outbox.database import Database, Statements, describe_error
-from redbroker.app.outbox.default_poll import POLL_MS
 from redbroker.app.outbox.dispatcher import Dispatcher
 from redbroker.app.outbox.handover import send_undeclared_rows
 from redbroker.app.outbox.lock import RelayLock
@@ -40,6 +39,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+POLL_MS = 20
+"""How often a relay that may sleep reads the table while it is awake."""
 ROUND_S = 0.1
 """How long the relay waits for the keys of one read. Slower ones continue while it reads for the others."""
 LOOK_S = 1.0
@@ -74,7 +75,14 @@ class Relay(Runner):
     name = "The outbox"
 
     def __init__(
-        self, declared: Declarations, database: Database, poll_ms: int | None, lock_ms: int, usage: OutboxUsage
+        self,
+        declared: Declarations,
+        database: Database,
+        poll_ms: int | None,
+        lock_ms: int,
+        usage: OutboxUsage,
+        *,
+        strict: bool,
     ) -> None:
         super().__init__()
         self._declared = declared
@@ -83,7 +91,7 @@ class Relay(Runner):
         usage.has_relay = True
         self._poll_s = (poll_ms or POLL_MS) / 1000
         self._may_sleep = poll_ms is None
-        self._ownership = Ownership(declared.sender, self._sql)
+        self._ownership = Ownership(declared.sender, self._sql, strict=strict)
         self._lock = RelayLock(declared.sender, self._sql, self._ownership, lock_ms)
         self._under_test = declared.sender.instance is not None and declared.sender.instance.under_test
         self._retried_s = -math.inf

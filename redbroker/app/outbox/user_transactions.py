@@ -10,6 +10,7 @@ from importlib import import_module
 from typing import Any
 
 from redbroker.app.outbox.sessions.connections import (
+    check_database,
     choose_connection,
     commits_each_statement,
     describe_database,
@@ -37,10 +38,9 @@ def check_django_transaction(db: Any, alias: str) -> Any:
 def check_sqlalchemy_transaction(db: Any, engine: Any, *, strict: bool) -> Any:
     """Return the connection of a session or connection, in a transaction. Flush a session; begin one if needed.
 
-    Raises if it does not belong to the database of `engine`, or commits each statement by itself. If a session has
+    Raises if `check_database` refuses it, or if it commits each statement by itself. If a session has
     two connections to that database, a warning is logged, or with `strict`, RuntimeError is raised.
     """
-    expected = describe_database(engine.url)
     if hasattr(db, "get_bind"):  # a session
         # The flush locks the changed rows before the event gets its id. So if two transactions change the same row,
         # the ids of their events are in the order of their commits.
@@ -48,12 +48,10 @@ def check_sqlalchemy_transaction(db: Any, engine: Any, *, strict: bool) -> Any:
             db.flush()
         session = db
         db = choose_connection(session, engine.url)
-        watch_connections(session, expected, strict=strict)
+        watch_connections(session, describe_database(engine.url), strict=strict)
     if not hasattr(db, "exec_driver_sql"):
         raise TypeError("The first argument is wrong. Fix: pass your session or connection of SQLAlchemy.")
-    actual = describe_database(db.engine.url)
-    if actual != expected:
-        raise ValueError(f"The transaction is in the database {actual}, not in {expected}. Fix: use the same engine.")
+    check_database(db.engine.url, engine.url, strict=strict)
     if not db.in_transaction():
         db.begin()
     if db.dialect.name == "sqlite":

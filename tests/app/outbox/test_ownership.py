@@ -24,12 +24,14 @@ from tests.support.worker_process import running_workers
 class Process:
     """An app with an outbox, which collects the events that arrive in its cluster."""
 
-    def __init__(self, engine: sa.Engine, storage: str | None, topic: str = "orders", **settings: Any) -> None:
+    def __init__(
+        self, engine: sa.Engine, storage: str | None, topic: str = "orders", *, strict: bool = False, **settings: Any
+    ) -> None:
         self.app = RedBroker(storage, **settings)
         self.engine = engine
         self.arrived = set[str]()
         self.orders = self.app.topic(topic, value=str, partitions=1)
-        self.outbox = self.app.outbox(engine, lock="1s")
+        self.outbox = self.app.outbox(engine, lock="1s", strict=strict)
 
         @self.orders.subscribe(group="g", auto_offset_reset="earliest")
         async def collect(value: str) -> None:
@@ -143,15 +145,47 @@ async def test_a_refusal_names_both_clusters_but_no_password(
     assert "canary" not in refusal + str(column(engine, "SELECT owner FROM redbroker_relay"))
 
 
-async def test_a_redis_that_has_lost_its_data_is_another_cluster(valkey: Server, engine: sa.Engine) -> None:
+async def test_a_running_relay_continues_after_redis_has_lost_its_data(
+    valkey: Server, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", value=str, partitions=1)
+    outbox = app.outbox(engine, lock="1s")
+    async with app:
+        await until(lambda: app.health()["outbox"]["state"] == "sending")
+        valkey.flush()
+        await until(lambda: "now sends its events to an empty Redis" in caplog.text)
+        with engine.begin() as db:
+            outbox.add(db, orders, "a")
+        await until(lambda: not count_rows(engine))
+        started_later = Process(engine, valkey.url)
+        async with started_later.app:
+            await until(lambda: started_later.arrived == {"a"} and "now sends its events to cluster" in caplog.text)
+            await until(lambda: started_later["state"] == "standby")
+
+
+async def test_waiting_events_are_sent_after_redis_has_lost_its_data(
+    valkey: Server, engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
     service = Process(engine, valkey.url)
+    await service.serve("a")
+    valkey.flush()
+    service.add("b")
+    restarted = Process(engine, valkey.url)
+    await restarted.serve("c")
+    assert restarted.arrived == {"b", "c"}
+    assert "Redis has lost all its data, or its address" in caplog.text
+
+
+async def test_with_strict_a_redis_that_has_lost_its_data_is_another_cluster(valkey: Server, engine: sa.Engine) -> None:
+    service = Process(engine, valkey.url, strict=True)
     async with service.app:
         await until(lambda: service["state"] == "sending")
         valkey.flush()
         await until(lambda: service["state"] == "refused")
         service.add("a")
         assert "an empty Redis" in service["error"]
-    assert "redbroker outbox move" in await Process(engine, valkey.url).be_refused()
+    assert "redbroker outbox move" in await Process(engine, valkey.url, strict=True).be_refused()
     assert count_rows(engine) == 1
 
 
@@ -366,31 +400,47 @@ async def test_a_row_that_a_test_has_left_does_not_stop_a_service_without_an_add
 
 
 def test_a_redis_without_data_claims_no_table() -> None:
-    table = TableState(None, is_locked=False, has_rows=False, has_foreign_rows=False)
+    table = TableState(None, is_locked=False, has_foreign_rows=False)
     cluster = Cluster("", "redis://localhost", "rb", "laptop")
-    assert decide(table, cluster, has_address=True, was_owner=False) == "borrow"
+    assert decide(table, cluster, has_address=True, owned_id=None, strict=False) == "borrow"
 
 
 @pytest.mark.parametrize(
     ("old", "new", "verdict"),
     [
-        (("redis://localhost", "rb", "laptop"), ("redis://localhost", "rb", "laptop"), "replace"),
         (("redis://localhost", "rb", "laptop"), ("redis://localhost", "rb", "server"), "borrow"),
         (("redis://localhost", "rb", "laptop"), ("redis://localhost", "other", "laptop"), "borrow"),
         (("redis://localhost", "rb", "laptop"), ("redis://redis", "rb", ""), "borrow"),
-        (("redis://redis", "rb", ""), ("redis://redis", "rb", ""), "refuse"),
     ],
 )
 def test_another_cluster_uses_only_a_table_that_is_unused(
     old: tuple[str, str, str], new: tuple[str, str, str], verdict: str
 ) -> None:
-    table = TableState(Cluster("old", *old), is_locked=False, has_rows=False, has_foreign_rows=False)
+    table = TableState(Cluster("old", *old), is_locked=False, has_foreign_rows=False)
     cluster = Cluster("new", *new)
-    assert decide(table, cluster, has_address=True, was_owner=False) == verdict
-    assert decide(table, cluster, has_address=True, was_owner=True) == "refuse"
-    assert decide(table, cluster, has_address=False, was_owner=False) != "borrow"
-    for used_table in (table._replace(is_locked=True), table._replace(has_rows=True, has_foreign_rows=True)):
-        assert decide(used_table, cluster, has_address=True, was_owner=False) == "refuse"
+    assert decide(table, cluster, has_address=True, owned_id=None, strict=False) == verdict
+    assert decide(table, cluster, has_address=True, owned_id="new", strict=False) == "refuse"
+    assert decide(table, cluster, has_address=False, owned_id=None, strict=False) != "borrow"
+    for used_table in (table._replace(is_locked=True), table._replace(has_foreign_rows=True)):
+        assert decide(used_table, cluster, has_address=True, owned_id=None, strict=False) == "refuse"
+
+
+@pytest.mark.parametrize(
+    ("is_locked", "owned_id", "strict", "verdict"),
+    [
+        (False, None, False, "replace"),
+        (False, "old", False, "replace"),
+        (False, "new", False, "refuse"),
+        (True, None, False, "refuse"),
+        (False, None, True, "refuse"),
+    ],
+)
+def test_a_new_cluster_at_the_same_address_gets_a_table_that_is_neither_locked_nor_moved(
+    is_locked: bool, owned_id: str | None, strict: bool, verdict: str
+) -> None:
+    table = TableState(Cluster("old", "redis://redis", "rb", ""), is_locked, has_foreign_rows=True)
+    cluster = Cluster("new", "redis://redis", "rb", "")
+    assert decide(table, cluster, has_address=True, owned_id=owned_id, strict=strict) == verdict
 
 
 async def test_app_test_neither_claims_a_table_nor_takes_foreign_events(

@@ -12,6 +12,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from redbroker import RedBroker
 from redbroker.app.outbox import outbox, reader, relay, wakeups
 from redbroker.app.outbox.listener import LibpqListener
 from tests.support.apps import host_of
@@ -206,6 +207,27 @@ async def test_an_explicit_poll_keeps_the_relay_awake(
         await wait_for_polls(watch)
         await wait_for_polls(watch)
         assert count_notifications(spy) == 0
+
+
+async def test_by_default_the_relay_leaves_all_connections_of_a_role_to_the_pool(
+    valkey: Server, engine: sa.Engine, watch: RelayWatch
+) -> None:
+    role = engine.url.database
+    with engine.begin() as db:
+        db.exec_driver_sql(f"CREATE ROLE {role} LOGIN CONNECTION LIMIT 2")
+        db.exec_driver_sql(f"GRANT ALL ON ALL TABLES IN SCHEMA public TO {role}")
+    limited = sa.create_engine(engine.url.set(username=role), pool_size=2, max_overflow=0)
+
+    def use_whole_pool() -> None:
+        with limited.connect(), limited.connect():
+            pass
+
+    app = RedBroker(valkey.url)
+    app.outbox(limited)
+    async with app:
+        await wait_for_polls(watch)
+        await asyncio.to_thread(use_whole_pool)
+    limited.dispose()
 
 
 @pytest.mark.long

@@ -19,6 +19,11 @@ TWO_CONNECTIONS = (
     " commit separately, so a failure can store rows without their event, or the reverse. Fix: let `bind`, `binds` and"
     " `get_bind` give one Engine object for this database. Each call of engine.execution_options() makes another one."
 )
+OTHER_QUERY = (
+    "A transaction with outbox.add or inbox.is_new is in the database {actual}, but the outbox or inbox is declared for"
+    " {expected}. If these are two databases, this app does not send the events, or delete old rows of the inbox. Fix:"
+    " use the same engine, or write both URLs in the same way."
+)
 
 _watched_transactions = weakref.WeakKeyDictionary[Any, dict[str, bool]]()
 """For the transaction of a session: the databases that have our rows, and whether a second connection is an error."""
@@ -40,6 +45,27 @@ def describe_database(url: Any) -> str:
     port = _join_values(arguments.get("port") or 5432)
     database = arguments.get("dbname") or arguments.get("database")
     return f"{host}:{port}/{database}"
+
+
+def check_database(url: Any, expected_url: Any, *, strict: bool) -> None:
+    """Raise ValueError if the URL of a transaction names another database than `expected_url`.
+
+    If only their queries differ, log a warning instead, unless `strict` is set. Two queries can lead to one database,
+    as `?host=` does with a name and with an address.
+    """
+    actual = describe_database(url)
+    expected = describe_database(expected_url)
+    if actual == expected:
+        return
+    if strict or _describe_without_query(url) != _describe_without_query(expected_url):
+        raise ValueError(f"The transaction is in the database {actual}, not in {expected}. Fix: use the same engine.")
+    warn_once(OTHER_QUERY.format(actual=actual, expected=expected))
+
+
+def _describe_without_query(url: Any) -> str:
+    if not url.host:
+        return str(url.database)
+    return f"{url.host}:{url.port or 5432}/{url.database}"
 
 
 def _join_values(value: Any) -> str:
