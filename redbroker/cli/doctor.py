@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import enum
 import sys
+from dataclasses import replace
 from typing import TYPE_CHECKING, Annotated
 
 import typer
@@ -44,10 +45,13 @@ def command(
     forget_losses: Annotated[
         bool, typer.Option("--forget-losses", help="First end the report of the records that were lost so far.")
     ] = False,
+    fail_on_losses: Annotated[
+        bool, typer.Option("--fail-on-losses", help="Exit with code 3 while lost records are reported, too.")
+    ] = False,
 ) -> None:
     """Check the storage's settings: show what can be lost, and the command that fixes it.
 
-    Exit code 0: no risk found, except a shared database. 3: records can be lost, or were. 1: the check failed.
+    Exit code 0: no risk found, except a shared database or a past loss. 3: records can be lost. 1: the check failed.
     """
     settings = load_redis_settings(storage)
     if redis_acl is not None:
@@ -65,6 +69,8 @@ def command(
     facts, storage_findings = run(examine(settings))
     facts["python"] = describe_interpreter()
     findings = [*storage_findings, *settings_findings]
+    if fail_on_losses:
+        findings = [_reject_loss(finding) for finding in findings]
     findings.sort(key=lambda finding: finding.level != "risk")  # risks first
     risks = [finding for finding in findings if finding.level == "risk" and not finding.is_tolerated]
     if output is Format.JSON:
@@ -76,6 +82,15 @@ def command(
         _print_report(facts, findings, strict=strict)
     if risks or (strict and any(finding.level == "note" for finding in findings)):
         raise typer.Exit(EXIT_AT_RISK)
+
+
+def _reject_loss(finding: Finding) -> Finding:
+    """Return the finding about lost records as one that changes the exit code, and any other finding as it is."""
+    from redbroker.operations.doctor.findings import RECORDS_LOST
+
+    if finding.sentence.startswith(RECORDS_LOST):
+        return replace(finding, is_tolerated=False)
+    return finding
 
 
 def _build_json_row(finding: Finding) -> dict[str, object]:

@@ -172,11 +172,12 @@ def test_lost_records_are_a_risk_until_they_are_forgotten() -> None:
     with Server("--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "100mb") as server:
         asyncio.run(lose_records(server.url))
         result = command("doctor", "--storage", server.url)
-        assert result.code == 3
+        assert result.code == 0
+        assert command("doctor", "--fail-on-losses", "--storage", server.url).code == 3
         text = " ".join(result.out.split())
         assert re.search(r"records were lost: at least 2 records of 1 partition, at 20[\d-]+ [\d:]+ UTC", text)
         assert "orders:0 has lost 2 from offset 1 on" in text
         [loss] = command("doctor", "--format", "json", "--storage", server.url).json["losses"]
         assert loss | {"time_ms": 0} == {"topic": "orders", "partition": 0, "offset": 1, "records": 2, "time_ms": 0}
-        assert command("doctor", "--forget-losses", "--storage", server.url).code == 0
+        assert command("doctor", "--forget-losses", "--fail-on-losses", "--storage", server.url).code == 0
         assert "were lost" not in command("doctor", "--storage", server.url).out

@@ -156,6 +156,7 @@ async def _check_losses(facts: StorageFacts, engine: Engine) -> list[Finding]:
         sentence=f"{RECORDS_LOST}: {summarize_losses(losses)}",
         loses=list_lost_partitions(losses),
         fix=f"{ADVICE}, or with: {FORGET_COMMAND}",
+        is_tolerated=True,  # scripts read the exit code as a verdict on the storage as it is now
     )
     return [finding]
 
