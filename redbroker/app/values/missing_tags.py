@@ -1,7 +1,7 @@
-"""Warns of JSON that does not name its type, if several members of the topic's union fit it equally well.
+"""Rejects JSON that does not name its type, if several members of the topic's union fit it equally well.
 
-Pydantic takes the first of them, and fills in its tag from the default. That may be right: topics have such records
-from the time before they had several types.
+Pydantic would take the first of them, and fill in its tag from the default. A record whose other fields show its type
+is accepted: topics have such records from the time before they had several types.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from types import NoneType
 from typing import Any
 
 from redbroker.app.values.value_types import format_type, members_of
-from redbroker.client.config import warn_once
 from redbroker.client.serializers import JSON, has_structs, make_serializer
 from redbroker.streams.values.serdes import Serde
 
@@ -24,7 +23,7 @@ class TagCheck:
         self._members = members
 
     def check(self, read_json: Callable[[], bytes]) -> None:
-        """Log a warning if the type of a record is a guess. `read_json` is called only if that may be so."""
+        """Raise ValueError if the type of a record would be a guess. `read_json` is called only if that may be so."""
         if not self._tag_keys:
             return
         data = read_json()
@@ -35,15 +34,14 @@ class TagCheck:
         for name, decode, field_names in self._readers:
             try:
                 decode(data)
-            except Exception:  # a validator can raise anything, and the record is decoded already
+            except ValueError:
                 continue
             known_counts[name] = len(field_names & fields.keys())
         best_names = [name for name, count in known_counts.items() if count == max(known_counts.values())]
         if len(best_names) > 1:
-            warn_once(
-                f"A record does not name its type in the field {self._tag_keys[0]!r}, and fits"
-                f" {' and '.join(best_names)}. The first class is used for such records, which may be wrong. Fix: send"
-                " that field, or give it a default in only one class. To reject such records, give it no default."
+            raise ValueError(
+                f"it does not name its type in the field {self._tag_keys[0]!r}, and fits {' and '.join(best_names)}."
+                " Fix: send that field, or give it a default in only one class"
             )
 
     @functools.cached_property

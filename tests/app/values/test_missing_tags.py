@@ -1,4 +1,4 @@
-"""Guessing the type of an event from a default causes a warning. A `Literal` that may be no tag names no type."""
+"""The type of an event is not guessed from a default, nor from a `Literal` that may be no tag."""
 
 import json
 from dataclasses import dataclass
@@ -7,7 +7,6 @@ from typing import Any, Literal
 import pytest
 
 from redbroker import DeserializationError, JsonSchema, RedBroker
-from redbroker.client.config import warn_once
 from redbroker.client.types import ConsumerRecord
 
 
@@ -41,14 +40,11 @@ class Untagged:
     id: int
 
 
-@pytest.fixture(autouse=True)
-def forget_warnings() -> None:
-    warn_once.cache_clear()
-
-
 @pytest.mark.parametrize(
     ("value_type", "fields", "expected"),
     [
+        (Paid | Refunded, {"id": 7}, None),
+        (Paid | Refunded | None, {"id": 7, "unknown": 1}, None),
         (Paid | Refunded, {"id": 7, "type": "refunded"}, Refunded(7)),
         (Paid | Refunded, {"id": 7, "reason": "late"}, Refunded(7, "late")),
         (Cancelled | Paid, {"id": 7}, Paid(7)),
@@ -57,42 +53,21 @@ def forget_warnings() -> None:
         (int | str, 7, 7),
     ],
 )
-def test_a_record_that_shows_its_type_causes_no_warning(
-    value_type: Any, fields: Any, expected: Any, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_handlers_and_streams_decode_only_what_has_one_type(value_type: Any, fields: Any, expected: Any) -> None:
     topic = RedBroker().topic("orders", value=value_type)
     record = ConsumerRecord("orders", 0, 0, 0, None, json.dumps(fields).encode())
     _, stream_serde = topic.serdes
-    assert topic.decode(record).value == stream_serde.decode(record.value) == expected
-    assert "does not name its type" not in caplog.text
-
-
-@pytest.mark.parametrize(
-    ("value_type", "data"), [(Paid | Refunded, b'{"id": 7}'), (Paid | Refunded | None, b'{"id": 7, "unknown": 1}')]
-)
-def test_a_stream_gets_the_first_class_with_a_warning(
-    value_type: Any, data: bytes, caplog: pytest.LogCaptureFixture
-) -> None:
-    _, stream_serde = RedBroker().topic("orders", value=value_type).serdes
-    assert stream_serde.decode(data) == Paid(7)
-    assert "fits Paid and Refunded" in caplog.text
-
-
-def test_without_defaults_a_record_must_name_its_type() -> None:
-    @dataclass
-    class Shipped:
-        id: int
-        type: Literal["shipped"]
-
-    topic = RedBroker().topic("orders", value=Cancelled | Shipped)
-    with pytest.raises(DeserializationError):
-        topic.decode(ConsumerRecord("orders", 0, 0, 0, None, b'{"id": 7}'))
+    if expected is not None:
+        assert topic.decode(record).value == stream_serde.decode(record.value) == expected
+        return
+    with pytest.raises(DeserializationError, match="fits Paid and Refunded"):
+        topic.decode(record)
+    with pytest.raises(ValueError, match="fits Paid and Refunded"):
+        stream_serde.decode(record.value)
 
 
 @pytest.mark.parametrize("has_schema", [False, True])
-async def test_a_batch_handler_gets_the_first_class_with_a_warning(
-    has_schema: bool, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_batch_handler_gets_no_guessed_event(has_schema: bool) -> None:
     app = RedBroker()
     other = RedBroker()
     schema = {"value_schema": JsonSchema({"type": "object"})} if has_schema else {}
@@ -103,8 +78,8 @@ async def test_a_batch_handler_gets_the_first_class_with_a_warning(
     async with app.test(other) as t:
         await t.send(plain_orders, {"id": 7})
         await t.send(plain_orders, {"id": 8, "type": "refunded"})
-    assert handled == [Paid(7), Refunded(8)]
-    assert "fits Paid and Refunded" in caplog.text
+        assert len(await t.records("dead")) == 1
+    assert handled == [Refunded(8)]
 
 
 @pytest.mark.parametrize(
