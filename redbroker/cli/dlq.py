@@ -343,13 +343,13 @@ def confirm_and_resend(
     count, preview = run_with_cluster(settings, count_selected)
     refused = Counter({target: number for target, number in preview.targets.items() if refusal(target)})
     accepted = preview.targets - refused
-    count -= refused.total() + preview.unroutable.total()
+    count -= refused.total() + preview.skipped.total()
     # `count` includes records without failure headers, which are never sent.
     is_previewed = has_preview and not selection.positions
     record_count = accepted.total() if is_previewed or preview.merged_count else count
     sentence = _describe_resend(name, record_count, preview, refused)
     details = {"topic": name, "records": record_count, "targets": accepted, "refused_targets": refused}
-    for reason, number in preview.unroutable.items():
+    for reason, number in preview.skipped.items():
         print_note(escape_controls(f"{format_count(number, 'record')} will not be sent: {reason}"))
     for note in sorted(preview.notes):
         print_note(escape_controls(note))

@@ -112,6 +112,8 @@ def _describe_repair(line: Line, outcome: Outcome, letter_arguments: str) -> Ite
         topic, partition, offset = line.origin
         yield f"repair: redbroker group rerun {shlex.join([outcome.group, topic])} {partition}:{offset}"
         yield "        do not resend this dead letter: its headers name another record as its origin"
+    if outcome.repair_warning:
+        yield f"        {outcome.repair_warning}"
 
 
 def describe_search(search: Search, timeline: Timeline) -> Iterator[str]:
@@ -190,6 +192,7 @@ def _build_outcome_fields(outcome: Outcome) -> dict[str, Any]:
         "attempts": outcome.attempts,
         "error": outcome.error or None,
         "detail": outcome.detail or None,
+        "repair_warning": outcome.repair_warning or None,
         "due_ms": outcome.due_ms,
         "retry": outcome.retry._asdict() if outcome.retry else None,
         "dead_letter": outcome.dead_letter._asdict() if outcome.dead_letter else None,

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
 from redbroker.operations.dead_letters.letters import DeadLetter, load_marks, read_dead_letters, resolve_span
 from redbroker.operations.records.nearest import read_nearest_record
 from redbroker.operations.trace.copies import classify_record
@@ -19,6 +20,7 @@ from redbroker.operations.trace.evidence import Evidence, load_evidence
 from redbroker.operations.trace.lines import Outcome, RecordPosition
 from redbroker.operations.trace.outcomes import (
     HANDLED_AGAIN,
+    KEPT_WARNING,
     MAYBE_HANDLED_AGAIN,
     NOT_COMMITTED,
     WAITS_AGAIN,
@@ -36,6 +38,7 @@ CHECKED_MAX = 100
 """So many dead letters of one repair are traced."""
 UNFINISHED_STATES = ("waiting", "running", "delayed", "retrying")
 CORRECTION_WARNING = "If its value was corrected, an inbox takes the original for a new event, and does not skip it."
+PART_WARNING = "Results can come twice: only a part of the record has failed, but a corrected value replaces all of it."
 
 
 @dataclass(slots=True)
@@ -164,6 +167,8 @@ async def check_resend(
         if not selection.includes(dead_letter) or (state != "open" and not selection.again):
             continue
         name = f"{topic.name}:{dead_letter.partition}:{dead_letter.record.offset}"
+        if warning := _explain_repeated_results(dead_letter, selection):
+            findings.notes.append(f"Take care with {name}. {warning}")
         if state == "resent":
             findings.repeats.append(f"The dead letter {name} was resent before.")
             continue
@@ -184,6 +189,16 @@ async def check_resend(
     if not selection.only_failed_group:
         findings.notes += _describe_open_elsewhere(topic, evidence)
     return findings
+
+
+def _explain_repeated_results(dead_letter: DeadLetter, selection: Selection) -> str:
+    """Return a sentence if a stream application can repeat results when a dead letter is resent, or nothing."""
+    headers = dict(dead_letter.record.headers)
+    if headers.get(KEPT_HEADER) and selection.positions:  # it is left out unless it is named
+        return KEPT_WARNING
+    if headers.get(RESUME_HEADERS[0]) and selection.corrected is not None:
+        return PART_WARNING
+    return ""
 
 
 def _add_repetitions(

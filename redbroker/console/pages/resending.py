@@ -32,7 +32,7 @@ from redbroker.engine.metadata.configs import default_dlq_name
 from redbroker.operations.dead_letters import reruns
 from redbroker.operations.dead_letters.lease import BusyError
 from redbroker.operations.dead_letters.letters import DeadLetter, Span, count_by_state, read_dead_letters, resolve_span
-from redbroker.operations.dead_letters.resending import Selection, resend
+from redbroker.operations.dead_letters.resending import Selection, find_obstacle, resend
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.dead_letters.targets import explain_not_shown, explain_outside_queue, list_redrive_targets
 from redbroker.operations.repeats import check_resend
@@ -59,7 +59,15 @@ async def show_resend_preview(request: Request) -> Response:
     topic = await load_topic(request, Permission.READ_TOPIC, change=True)
     cause = request.query_params.get("cause", "")
     starts, ends = await resolve_span(console.cluster, topic, positions=())
-    dead_letters, is_complete = await read_open_dead_letters(console, topic, ends, cause)
+    selection = Selection(cause=cause)
+    open_letters, is_complete = await read_open_dead_letters(console, topic, ends, cause)
+    dead_letters = []
+    skipped_by_reason = Counter[str]()
+    for dead_letter in open_letters:
+        if obstacle := find_obstacle(dead_letter, selection):
+            skipped_by_reason[obstacle] += 1
+        else:
+            dead_letters.append(dead_letter)
     count_by_topic = Counter(dead_letter.target for dead_letter in dead_letters)
     explain_outside = await _build_queue_refusal(console, topic)
     refused = Counter({target: count for target, count in count_by_topic.items() if explain_outside(target)})
@@ -72,7 +80,7 @@ async def show_resend_preview(request: Request) -> Response:
             group_targets[route.topic] += count
     counts = await count_by_state(console.cluster, topic)
     cluster = PreviewCluster(request)
-    findings = await check_resend(cluster, topic, Selection(cause=cause), may_read=cluster.may_read)
+    findings = await check_resend(cluster, topic, selection, may_read=cluster.may_read)
     return render_page(
         request,
         "dead_letters/resend.html",
@@ -86,6 +94,7 @@ async def show_resend_preview(request: Request) -> Response:
         offers_groups=any(route.topic != route.source for route in count_by_route),
         has_other_source=any(dead_letter.source != dead_letter.history.topic for dead_letter in own_letters),
         refused=refused.most_common(),
+        skipped=skipped_by_reason.most_common(),
         waiting=counts["open"],
         complete=is_complete,
         next=format_offsets(starts),

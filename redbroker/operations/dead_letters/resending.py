@@ -42,6 +42,7 @@ from redbroker.operations.dead_letters.letters import (
 )
 from redbroker.operations.dead_letters.reruns import Route, Routes, append_rerun, create_rerun_topic
 from redbroker.operations.dead_letters.siblings import Position, Siblings
+from redbroker.streams.marks import ORIGIN, remove_marks
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -233,7 +234,7 @@ class _ResendRun:
         cluster = self._sender.cluster
         part = _extract_failed_part(dead_letter) if selection.corrected is None else dead_letter
         copy = _Copy(part._replace(record=_build_copy(part, selection.corrected)), siblings=[], route=None)
-        reason = _find_obstacle(part, ignores_kept_header=selection.again)
+        reason = find_obstacle(dead_letter, selection)
         if not reason and selection.only_failed_group:
             route = await self._routes.find(dead_letter.history.group, dead_letter.source)
             reason = explain_no_route(route, dead_letter)
@@ -325,23 +326,28 @@ def _extract_failed_part(dead_letter: DeadLetter) -> DeadLetter:
 
     A stream application can turn one record into several, of which only one fails. Resending the whole record would
     process the others twice. So the headers of such a dead letter (`RESUME_HEADERS`) have the topic, key and value of
-    the failed part, and the result has these instead of its own.
+    the failed part, and the result has these instead of its own. Like other records of an internal topic, the part
+    names its original, which becomes the dead letter if the part fails again.
     """
     headers = dict(dead_letter.record.headers)
     topic, key, value = (headers.get(name) for name in RESUME_HEADERS)
     if not topic:
         return dead_letter
-    record = dead_letter.record._replace(key=key, value=value)
+    own_headers = remove_marks(dead_letter.record.headers)  # a producer can have forged the marks
+    origin = format_origin(dead_letter.history).encode()
+    record = dead_letter.record._replace(key=key, value=value, headers=[*own_headers, (ORIGIN, origin)])
     history = dead_letter.history._replace(topic=dead_letter.target)
     return DeadLetter(dead_letter.partition, record, history)
 
 
-def _find_obstacle(dead_letter: DeadLetter, *, ignores_kept_header: bool) -> str:
-    """Return why a dead letter cannot be sent, or an empty string if it can.
+def find_obstacle(dead_letter: DeadLetter, selection: Selection) -> str:
+    """Return why a selected dead letter is not sent, or an empty string if it is. Previews ask this, too.
 
-    A dead letter can have a header (`KEPT_HEADER`) with a reason not to resend it. Set `ignores_kept_header` if a
-    person has asked for exactly this one anyway.
+    A dead letter can have a header (`KEPT_HEADER`) with a reason not to resend it. That is ignored if a person has
+    asked for exactly this one.
     """
+    if selection.corrected is None:
+        dead_letter = _extract_failed_part(dead_letter)
     record = dead_letter.record
     origin = dead_letter.history.topic
     cause = dead_letter.get_failure_header("cause")
@@ -354,7 +360,7 @@ def _find_obstacle(dead_letter: DeadLetter, *, ignores_kept_header: bool) -> str
     if ":" in origin:
         return f"it comes from the operation {origin}, and not from a topic"
     reason_to_keep = dict(record.headers).get(KEPT_HEADER)
-    if reason_to_keep and not ignores_kept_header:
+    if reason_to_keep and not selection.again:
         reason = bytes(reason_to_keep).decode(errors="replace")
         return f"{reason}. Fix: to send it anyway, name it in `redbroker dlq resend`"
     return ""

@@ -17,7 +17,7 @@ from redbroker.admin.queues import list_queue_names
 from redbroker.jobs.records import list_priority_topics
 from redbroker.operations.dead_letters.letters import load_closed_offsets, read_dead_letters, resolve_span
 from redbroker.operations.dead_letters.reruns import Routes
-from redbroker.operations.dead_letters.resending import Selection, explain_no_route
+from redbroker.operations.dead_letters.resending import Selection, explain_no_route, find_obstacle
 from redbroker.operations.dead_letters.siblings import Position, Siblings
 
 if TYPE_CHECKING:
@@ -38,8 +38,8 @@ class ResendPreview:
     """The number of records by the topic that they would be sent to."""
     groups: dict[str, str] = field(default_factory=dict)
     """With `only_failed_group`, the group that reads each of these topics."""
-    unroutable: Counter[str] = field(default_factory=Counter)
-    """The number of dead letters that cannot go to only their group, by the reason."""
+    skipped: Counter[str] = field(default_factory=Counter)
+    """The number of dead letters that would not be sent, by the reason."""
     merged_count: int = 0
     """The number of further dead letters that these records repair."""
     notes: set[str] = field(default_factory=set)
@@ -62,12 +62,15 @@ async def preview_resend(cluster: Cluster, topic: Topic, selection: Selection) -
             preview.notes.add(OTHER_SOURCE_NOTE)
         if not is_selected or (dead_letter.partition, dead_letter.record.offset) in merged_positions:
             continue
+        if obstacle := find_obstacle(dead_letter, selection):
+            preview.skipped[obstacle] += 1
+            continue
         # A corrected value replaces the whole record, and not only the part that has failed.
         target = dead_letter.target if selection.corrected is None else dead_letter.history.topic
         if selection.only_failed_group:
             route = await routes.find(dead_letter.history.group, dead_letter.source)
             if route.refusal:
-                preview.unroutable[explain_no_route(route, dead_letter)] += 1
+                preview.skipped[explain_no_route(route, dead_letter)] += 1
                 continue
             target = route.topic
             preview.groups[target] = route.group

@@ -211,6 +211,7 @@ class _Round:
         progress.share_records = {**progress.share_records, **records}
         progress.skipped_ends = dict(row["skipped_ends"])
         progress.takes_reruns = row["takes_reruns"]
+        progress.is_internal = row.get("is_internal", False)
         if "backlog" in row:
             progress.backlogs = [*progress.backlogs, row["backlog"]]
         if row["is_paused"]:

@@ -22,7 +22,7 @@ State = Literal[
     delayed    it is a job that is not due yet
     retrying   an attempt has failed, and another one follows
     dead       its last attempt has failed
-    resent     its dead letter was resent, and the copy was not found, or went to all groups with a corrected value
+    resent     its dead letter was resent, and this outcome cannot follow the copy. `Outcome.detail` says where to look
     dismissed  its dead letter was dismissed
     cancelled  it is a job that was cancelled
     unknown    it may have succeeded or failed. `Outcome.detail` says why that is not known
@@ -75,6 +75,8 @@ class Outcome:
     """Whether it is a group of `subscribe` that has passed the record, so that running it again makes sense."""
     repair: Repair = "resend to group"
     """The repair that works for `dead_letter`."""
+    repair_warning: str = ""
+    """A sentence that says what harm `repair` can do, or nothing. Show it with the repair."""
     is_handled: bool = False
     """Whether the group has handled the record since its open dead letter. Then offer to dismiss, and no `repair`."""
 

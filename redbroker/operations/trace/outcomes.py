@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING
 from redbroker.app.jobs.job_results import encode_error, has_succeeded
 from redbroker.app.retries import BEHIND_HEADER
 from redbroker.base.resent_header import read_original_position
+from redbroker.base.retry_topics import KEPT_HEADER
 from redbroker.operations.trace.lines import Outcome
 
 if TYPE_CHECKING:
@@ -40,6 +41,10 @@ MAYBE_HANDLED_AGAIN = (
     "The group may have handled it again since: when it failed, an earlier record waited for a retry with keep_order."
     " A restart or rebalance during that wait has repeated both."
 )
+KEPT_WARNING = "Results can come twice if it is resent: its record may have other results, or still wait in a join."
+UNKNOWN_AFTER_RESEND = (
+    "The outcome of the resend is not known. If it has failed again, `redbroker dlq list` shows a new dead letter."
+)
 MOVED_RETRY = "A rename has moved its retry to another group, so this group has not finished it."
 
 
@@ -59,6 +64,8 @@ class GroupProgress:
     skipped_ends: Mapping[int, int] = field(default_factory=dict)
     """By partition, the offset at which it began because of a rename that has ended."""
     takes_reruns: bool = False
+    is_internal: bool = False
+    """Whether the group is a stream application, and the topic is one of its internal topics."""
     keeps_dead_letters: bool = True
     """False for a share group that finishes a failed record without a copy. A consumer stops at such a record."""
     moved_ms: dict[Original, int] = field(default_factory=dict)
@@ -111,6 +118,8 @@ def decide_outcome(
         letter = (open_letters or letters)[-1]
         outcome = replace(outcome, dead_letter=letter.position, repair=_choose_repair(progress, letter))
         outcome = replace(outcome, is_handled=outcome.detail == HANDLED_AGAIN)
+        if outcome.state == "dead" and not outcome.is_handled and dict(letter.record.headers).get(KEPT_HEADER):
+            outcome = replace(outcome, repair_warning=KEPT_WARNING)
     has_original = any(copy.kind == "original" for copy in deliveries)
     return replace(outcome, can_rerun=progress.takes_reruns and has_original and not unfinished)
 
@@ -260,7 +269,7 @@ def _describe_closed(
     if progress.correction and progress.correction.record.timestamp >= letter.record.timestamp:
         detail = f"It was resent with a corrected value, as {progress.correction.position}."
         return Outcome(progress.group, "resent", letter.attempts, letter.error, detail=detail)
-    return Outcome(progress.group, "resent", letter.attempts, letter.error)
+    return Outcome(progress.group, "resent", letter.attempts, letter.error, detail=UNKNOWN_AFTER_RESEND)
 
 
 def _describe_finished(progress: GroupProgress, deliveries: Sequence[Copy]) -> Outcome:

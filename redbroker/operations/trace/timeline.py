@@ -112,6 +112,8 @@ def _build_line(copies: Sequence[Copy], evidence: Evidence, sees_group: Callable
         if any(predecessor.group in retrying_groups for predecessor in progress.predecessors):
             progress.doubt = UNFINISHED_RENAME
     outcomes = [decide_outcome(progress, copies, evidence.letter_states) for progress in groups.values()]
+    # If a record of an internal topic fails, its dead letter names the original. So only that can be known to be done.
+    outcomes = [outcome for outcome in outcomes if outcome.state != "done" or not groups[outcome.group].is_internal]
     failed_groups = {copy.group for copy in copies if copy.kind in ("retry", "dead letter")}
     for group in filter(sees_group, (failed_groups & evidence.visible_groups) - groups.keys()):
         exists = group not in evidence.missing_groups

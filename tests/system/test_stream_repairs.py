@@ -1,0 +1,91 @@
+"""What the trace and the previews say about the dead letters of a stream application is what a resend does."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from redbroker import RedBroker
+from redbroker.admin.over_redis import OverRedis
+from redbroker.cli.trace_view import _render_outcome
+from redbroker.operations.dead_letters.resending import ResendOutcome, Selection, resend
+from redbroker.operations.dead_letters.senders import RedisSender
+from redbroker.operations.dead_letters.targets import preview_resend
+from redbroker.operations.repeats import check_resend
+from tests.operations.trace.tracing import trace
+from tests.support.servers import Server
+
+pytestmark = pytest.mark.virtual_time
+
+SETTLE_S = 30
+FIRST = frozenset({(0, 0)})
+
+
+@pytest.fixture
+def app(valkey: Server) -> RedBroker:
+    return RedBroker(valkey.url, application_id="app")
+
+
+async def resend_and_settle(app: RedBroker, selection: Selection) -> ResendOutcome:
+    letters = OverRedis(app.connection.engine).get_topics()["dead"]
+    outcome = await resend(RedisSender(app.connection, letters), selection)
+    await asyncio.sleep(SETTLE_S)
+    return outcome
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+async def test_a_record_that_a_join_keeps_is_not_sent_without_a_warning(app: RedBroker, is_named: bool) -> None:
+    one, two = (app.stream(name, partitions=1, dlq="dead") for name in ("one", "two"))
+    one.join(two, lambda a, b: a - b, within="1m").to("out")
+    selection = Selection(FIRST, again=True) if is_named else Selection()
+    async with app:
+        await app.send("one", "x", key="ann")
+        await app.send("two", 1, key="ann")
+        await asyncio.sleep(SETTLE_S)
+        cluster = OverRedis(app.connection.engine)
+        lines = (await trace(cluster, "ann")).lines
+        rows = [row.plain for line in lines for row in _render_outcome(line, line.outcomes[0], group_chars=0)]
+        assert sum("Results can come twice" in row for row in rows) == 1
+
+        letters = cluster.get_topics()["dead"]
+        findings = await check_resend(cluster, letters, selection, may_read=cluster.is_readable)
+        assert any("Results can come twice" in note for note in findings.notes) == is_named
+        preview = await preview_resend(cluster, letters, selection)
+        outcome = await resend_and_settle(app, selection)
+        assert (preview.targets, preview.skipped) == (outcome.sent, outcome.skipped)
+        assert outcome.sent.total() == is_named
+
+
+async def test_a_part_that_fails_again_is_a_dead_letter_of_its_original(app: RedBroker) -> None:
+    wrong = {"be"}
+    words = app.stream("in", partitions=1, dlq="dead").flat_map(str.split).group_by(lambda word: word)
+    words.aggregate(lambda: 0, lambda word, count: count + 1 // (word not in wrong), store="counts")
+    async with app:
+        await app.send("in", "to be", key="ann", headers=[("rb-origin", b"in/0/7/0")])
+        await asyncio.sleep(SETTLE_S)
+        cluster = OverRedis(app.connection.engine)
+        correction = Selection(FIRST, again=True, corrected=b"to see")
+        findings = await check_resend(cluster, cluster.get_topics()["dead"], correction, may_read=cluster.is_readable)
+        assert any("Results can come twice" in note for note in findings.notes)
+
+        await resend_and_settle(app, Selection())
+        [line] = (await trace(cluster, "ann")).lines
+        [outcome] = line.outcomes
+        assert (outcome.state, outcome.dead_letter, outcome.repair_warning) == ("dead", ("dead", 0, 1), "")
+
+        wrong.clear()
+        await resend_and_settle(app, Selection())
+        assert {word: count async for word, count in app.query("counts").items()} == {"to": 1, "be": 1}
+        [outcome] = (await trace(cluster, "ann")).lines[0].outcomes
+        assert outcome.state == "resent"
+        assert "dlq list" in outcome.detail
+
+
+async def test_a_record_of_an_internal_topic_is_not_done(app: RedBroker) -> None:
+    app.stream("in", partitions=1, dlq="dead").repartition().map(lambda number: 1 // number).to("out")
+    async with app:
+        await app.send("in", 0, key="ann")
+        await asyncio.sleep(SETTLE_S)
+        lines = (await trace(OverRedis(app.connection.engine), "ann")).lines
+    assert sorted([outcome.state for outcome in line.outcomes] for line in lines) == [[], ["dead"]]
