@@ -22,6 +22,7 @@ from redbroker.operations.trace.outcomes import (
     HANDLED_AGAIN,
     KEPT_WARNING,
     MAYBE_HANDLED_AGAIN,
+    NEW_TIME_WARNING,
     NOT_COMMITTED,
     WAITS_AGAIN,
 )
@@ -215,6 +216,8 @@ def _add_repetitions(
         outcome = outcomes.get((origin, letter.group))
         if outcome is None:
             continue
+        if NEW_TIME_WARNING in outcome.repair_warning and NEW_TIME_WARNING not in findings.notes:
+            findings.notes.append(NEW_TIME_WARNING)
         if outcome.state in UNFINISHED_STATES:
             findings.repeats.append(
                 f"{origin} was sent to the group {letter.group} again after it became {letter.position}, or still"

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import time
 
 import pytest
 
-from redbroker import RedBroker
+from redbroker import RedBroker, tumbling
 from redbroker.admin.over_redis import OverRedis
 from redbroker.cli.trace_view import _render_outcome
 from redbroker.operations.dead_letters.resending import ResendOutcome, Selection, resend
@@ -72,7 +73,8 @@ async def test_a_part_that_fails_again_is_a_dead_letter_of_its_original(app: Red
         await resend_and_settle(app, Selection())
         [line] = (await trace(cluster, "ann")).lines
         [outcome] = line.outcomes
-        assert (outcome.state, outcome.dead_letter, outcome.repair_warning) == ("dead", ("dead", 0, 1), "")
+        assert (outcome.state, outcome.dead_letter) == ("dead", ("dead", 0, 1))
+        assert "twice" not in outcome.repair_warning
 
         wrong.clear()
         await resend_and_settle(app, Selection())
@@ -80,6 +82,26 @@ async def test_a_part_that_fails_again_is_a_dead_letter_of_its_original(app: Red
         [outcome] = (await trace(cluster, "ann")).lines[0].outcomes
         assert outcome.state == "resent"
         assert "dlq list" in outcome.detail
+
+
+async def test_a_resend_says_that_the_record_counts_in_a_later_window(app: RedBroker) -> None:
+    wrong = {"tea"}
+    windows = app.stream("in", partitions=1, dlq="dead").group_by_key().windowed_by(tumbling("1m"))
+    windows.aggregate(lambda: 0, lambda item, count: count + 1 // (item not in wrong), store="counts")
+    async with app:
+        sent_ms = time.time_ns() // 1_000_000 - 3_600_000
+        await app.send("in", "tea", key="ann", timestamp_ms=sent_ms)
+        await asyncio.sleep(SETTLE_S)
+        cluster = OverRedis(app.connection.engine)
+        [line] = (await trace(cluster, "ann")).lines
+        assert "at the time of the resend" in line.outcomes[0].repair_warning
+        findings = await check_resend(cluster, cluster.get_topics()["dead"], Selection(), may_read=cluster.is_readable)
+        assert any("at the time of the resend" in note for note in findings.notes)
+
+        wrong.clear()
+        await resend_and_settle(app, Selection())
+        [window] = [window async for window, _ in app.query("counts").items()]
+    assert window.start_ms > sent_ms
 
 
 async def test_a_record_of_an_internal_topic_is_not_done(app: RedBroker) -> None:

@@ -42,6 +42,10 @@ MAYBE_HANDLED_AGAIN = (
     " A restart or rebalance during that wait has repeated both."
 )
 KEPT_WARNING = "Results can come twice if it is resent: its record may have other results, or still wait in a join."
+NEW_TIME_WARNING = (
+    "Windows and joins of a stream application count a resent record at the time of the resend. With timestamp=, it"
+    " keeps its time, but is late if its window has closed."
+)
 UNKNOWN_AFTER_RESEND = (
     "The outcome of the resend is not known. If it has failed again, `redbroker dlq list` shows a new dead letter."
 )
@@ -118,8 +122,8 @@ def decide_outcome(
         letter = (open_letters or letters)[-1]
         outcome = replace(outcome, dead_letter=letter.position, repair=_choose_repair(progress, letter))
         outcome = replace(outcome, is_handled=outcome.detail == HANDLED_AGAIN)
-        if outcome.state == "dead" and not outcome.is_handled and dict(letter.record.headers).get(KEPT_HEADER):
-            outcome = replace(outcome, repair_warning=KEPT_WARNING)
+        if outcome.state == "dead" and not outcome.is_handled:
+            outcome = replace(outcome, repair_warning=_explain_repair(progress, letter))
     has_original = any(copy.kind == "original" for copy in deliveries)
     return replace(outcome, can_rerun=progress.takes_reruns and has_original and not unfinished)
 
@@ -144,6 +148,16 @@ def _choose_repair(progress: GroupProgress, letter: Copy) -> Repair:
     if progress.takes_reruns or progress.kind == "queue":
         return "resend to group"
     return "resend to all"
+
+
+def _explain_repair(progress: GroupProgress, letter: Copy) -> str:
+    """Return what the user must know before a dead letter is resent, or nothing."""
+    sentences = []
+    if dict(letter.record.headers).get(KEPT_HEADER):
+        sentences.append(KEPT_WARNING)
+    if progress.kind == "consumer" and not progress.takes_reruns:  # as a stream application, it has no retry topics
+        sentences.append(NEW_TIME_WARNING)
+    return " ".join(sentences)
 
 
 def _rank_by_age(copy: Copy) -> tuple[bool, int, int, int]:
