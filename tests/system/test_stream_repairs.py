@@ -111,3 +111,57 @@ async def test_a_record_of_an_internal_topic_is_not_done(app: RedBroker) -> None
         await asyncio.sleep(SETTLE_S)
         lines = (await trace(OverRedis(app.connection.engine), "ann")).lines
     assert sorted([outcome.state for outcome in line.outcomes] for line in lines) == [[], ["dead"]]
+
+
+async def test_a_part_is_refused_if_its_internal_topic_is_no_longer_read(app: RedBroker, valkey: Server) -> None:
+    words = app.stream("in", partitions=1, dlq="dead").flat_map(str.split)
+    words.repartition(name="words").map(int).to("out")
+    async with app:
+        await app.send("in", "1 be", key="ann")
+        await asyncio.sleep(SETTLE_S)
+
+    seen: list[str] = []
+    redeployed = RedBroker(valkey.url, application_id="app")
+    redeployed.stream("in", partitions=1, dlq="dead").flat_map(str.split).map(seen.append)
+    async with redeployed:
+        await asyncio.sleep(SETTLE_S)
+        cluster = OverRedis(redeployed.connection.engine)
+        preview = await preview_resend(cluster, cluster.get_topics()["dead"], Selection())
+        outcome = await resend_and_settle(redeployed, Selection())
+        assert (preview.targets, preview.skipped) == (outcome.sent, outcome.skipped)
+        assert not outcome.sent
+        [reason] = outcome.skipped
+        assert "--value" in reason
+
+        await resend_and_settle(redeployed, Selection(FIRST, corrected=b"1 be"))
+    assert seen == ["1", "be"]
+
+
+@pytest.mark.parametrize("is_part_first", [False, True])
+async def test_a_whole_record_repairs_its_failed_part(app: RedBroker, is_part_first: bool) -> None:
+    wrong = {"be"}
+    seen: list[str] = []
+    words = app.stream("in", partitions=1, dlq="dead").flat_map(str.split).repartition()
+    words.map(lambda word: word * (1 // (word not in wrong))).map(seen.append)
+
+    @app.topics["in"].subscribe(group="handler", dlq="dead")
+    async def handle(text: str) -> None:
+        if is_part_first:
+            await asyncio.sleep(SETTLE_S / 2)
+        if wrong:
+            raise ValueError(text)
+
+    async with app:
+        await app.send("in", "to be", key="ann")
+        await asyncio.sleep(SETTLE_S)
+        cluster = OverRedis(app.connection.engine)
+        letters = cluster.get_topics()["dead"]
+        first_alone = await preview_resend(cluster, letters, Selection(FIRST))
+        assert ("in" not in first_alone.targets) == is_part_first
+
+        wrong.clear()
+        preview = await preview_resend(cluster, letters, Selection())
+        outcome = await resend_and_settle(app, Selection())
+        assert (preview.targets, preview.merged_count) == (outcome.sent, outcome.merged_count) == ({"in": 1}, 1)
+        assert seen.count("be") == 1
+        assert not (await preview_resend(cluster, letters, Selection())).targets

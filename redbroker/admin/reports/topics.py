@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, TypedDict, final
+from typing import TYPE_CHECKING, NotRequired, TypedDict, final
 
 from redbroker.admin.reports.applications import load_applications_reading
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -74,6 +74,8 @@ class TopicReader(TypedDict):
     """None if the reader of the report may not see the application."""
     has_state: bool
     """Whether it has stores for the partitions of this topic."""
+    is_in_topology: NotRequired[bool]
+    """False if only an earlier topology has read this topic. Workers up to 0.8 do not send it."""
 
 
 async def load_bounds(engine: Engine, request: ReportRequest) -> list[BoundsRow | BoundsErrorRow]:
@@ -206,7 +208,8 @@ async def load_readers(engine: Engine, request: ReportRequest) -> list[TopicRead
     for application in await load_applications_reading(engine, request.name):
         has_state = any(request.name in subtopology.topics and subtopology.stores for subtopology in application.parts)
         visible_id = application.id if request.sees_group(application.id) else None
-        rows.append({"id": visible_id, "has_state": has_state})
+        is_in_topology = any(operation.topic == request.name for operation in application.operations())
+        rows.append({"id": visible_id, "has_state": has_state, "is_in_topology": is_in_topology})
     return rows
 
 

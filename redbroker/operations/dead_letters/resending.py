@@ -19,6 +19,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.app.retries import format_origin
@@ -42,6 +43,7 @@ from redbroker.operations.dead_letters.letters import (
 )
 from redbroker.operations.dead_letters.reruns import Route, Routes, append_rerun, create_rerun_topic
 from redbroker.operations.dead_letters.siblings import Position, Siblings
+from redbroker.operations.dead_letters.unread_topics import UnreadTopics
 from redbroker.streams.marks import ORIGIN, remove_marks
 
 if TYPE_CHECKING:
@@ -175,6 +177,7 @@ class _ResendRun:
         self._on_chunk_done = advance
         self._explain_refusal = refusal
         self._routes = Routes(sender.cluster)
+        self._unread_topics = UnreadTopics(sender.cluster)
         self._siblings = Siblings(only_failed_group=selection.only_failed_group)
         self._merged_positions: set[Position] = set()
         self.chunk: list[_Copy] = []
@@ -188,7 +191,11 @@ class _ResendRun:
         """
         now_s = asyncio.get_running_loop().time
         await self._siblings.load(
-            self._sender.cluster, self._sender.topic, self._closed_offsets, included=self._selection.positions
+            self._sender.cluster,
+            self._sender.topic,
+            self._closed_offsets,
+            included=self._selection.positions,
+            is_sent=partial(is_sendable, self._selection, self._closed_offsets),
         )
         if self._siblings.note:
             self._outcome.notes.add(self._siblings.note)
@@ -232,6 +239,7 @@ class _ResendRun:
         """Add a dead letter to the chunk, with the corrected value if there is one, or count why it cannot be sent."""
         selection = self._selection
         cluster = self._sender.cluster
+        dead_letter = self._siblings.widen(dead_letter)
         part = _extract_failed_part(dead_letter) if selection.corrected is None else dead_letter
         copy = _Copy(part._replace(record=_build_copy(part, selection.corrected)), siblings=[], route=None)
         reason = find_obstacle(dead_letter, selection)
@@ -240,6 +248,8 @@ class _ResendRun:
             reason = explain_no_route(route, dead_letter)
             if route.topic != route.source:  # only its queue reads the topic of a job
                 copy = copy._replace(route=route)
+        if not reason and selection.corrected is None:
+            reason = await self._unread_topics.explain(dead_letter)
         reason = reason or self._explain_refusal(copy.target) or await _prepare_target(cluster, copy)
         if reason:
             self._outcome.skipped[reason] += 1
@@ -338,6 +348,13 @@ def _extract_failed_part(dead_letter: DeadLetter) -> DeadLetter:
     record = dead_letter.record._replace(key=key, value=value, headers=[*own_headers, (ORIGIN, origin)])
     history = dead_letter.history._replace(topic=dead_letter.target)
     return DeadLetter(dead_letter.partition, record, history)
+
+
+def is_sendable(selection: Selection, closed_offsets: list[OffsetRanges], dead_letter: DeadLetter) -> bool:
+    """Return whether a dead letter is selected, and has no obstacle."""
+    is_closed = dead_letter.record.offset in closed_offsets[dead_letter.partition]
+    is_selected = selection.includes(dead_letter) and (selection.again or not is_closed)
+    return is_selected and not find_obstacle(dead_letter, selection)
 
 
 def find_obstacle(dead_letter: DeadLetter, selection: Selection) -> str:

@@ -2,13 +2,15 @@
 
 Each group that fails on a record writes its own dead letter. A record that is appended to its topic again reaches all
 these groups. A record that is sent to one group repairs only the dead letters of that group.
+
+A record that is appended to its topic also reaches stream applications. So it repairs its failed parts, too.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from hashlib import blake2b
 from typing import TYPE_CHECKING
 
@@ -35,6 +37,10 @@ class Siblings:
     def __init__(self, *, only_failed_group: bool) -> None:
         self._only_failed_group = only_failed_group
         self._positions = defaultdict[bytes, list[Position]](list)
+        self._part_positions = defaultdict[bytes, list[Position]](list)
+        """The dead letters of failed parts, by the hash of their whole record."""
+        self._sent_whole: set[bytes] = set()
+        """The hashes of the whole records that this resend sends."""
         self.note = ""
         """A warning if the topic has too many dead letters to compare them all."""
 
@@ -54,16 +60,39 @@ class Siblings:
             digest.update(b"-" if part is None else b"%d:%b" % (len(part), part))
         return digest.digest()
 
+    def widen(self, dead_letter: DeadLetter) -> DeadLetter:
+        """Return the dead letter of a part as that of its whole record, if that is sent anyway. Else, unchanged."""
+        whole = self._find_whole(dead_letter)
+        return whole if whole and self.identify(whole) in self._sent_whole else dead_letter
+
+    def _find_whole(self, dead_letter: DeadLetter) -> DeadLetter | None:
+        """Return the dead letter of a part without that part. None if a resent whole record does not repair it."""
+        record = dead_letter.record
+        is_part = bool(dict(record.headers).get(RESUME_HEADERS[0]))
+        if not is_part or self._only_failed_group:
+            return None
+        headers = [(name, value) for name, value in record.headers if name not in RESUME_HEADERS]
+        return dead_letter._replace(record=record._replace(headers=headers))
+
     def take(self, dead_letter: DeadLetter) -> list[Position]:
         """Return the positions of the siblings of a dead letter, without its own. Later calls return none of them."""
         own_position = (dead_letter.partition, dead_letter.record.offset)
-        positions = self._positions.pop(self.identify(dead_letter), [])
+        digest = self.identify(dead_letter)
+        positions = self._positions.pop(digest, []) + self._part_positions.pop(digest, [])
         return [position for position in positions if position != own_position]
 
     async def load(
-        self, cluster: Cluster, topic: Topic, closed: Sequence[OffsetRanges], included: Collection[Position]
+        self,
+        cluster: Cluster,
+        topic: Topic,
+        closed: Sequence[OffsetRanges],
+        included: Collection[Position],
+        is_sent: Callable[[DeadLetter], bool],
     ) -> None:
-        """Read the open dead letters of a topic, and the closed ones at the positions `included`."""
+        """Read the open dead letters of a topic, and the closed ones at the positions `included`.
+
+        `is_sent` returns whether the resend is to send a dead letter.
+        """
         starts, ends = await resolve_span(cluster, topic, positions=())
         for partition, start in starts.items():
             first_open = _find_first_open(closed[partition], start, ends[partition])
@@ -81,7 +110,12 @@ class Siblings:
                     " So a record that has several dead letters may be sent once for each."
                 )
                 return
-            self._positions[self.identify(dead_letter)].append(position)
+            digest = self.identify(dead_letter)
+            self._positions[digest].append(position)
+            if whole := self._find_whole(dead_letter):
+                self._part_positions[self.identify(whole)].append(position)
+            elif is_sent(dead_letter):
+                self._sent_whole.add(digest)
             count += 1
             nbytes += len(dead_letter.record.value or b"")
 

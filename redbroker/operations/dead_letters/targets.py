@@ -11,14 +11,16 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.admin.queues import list_queue_names
 from redbroker.jobs.records import list_priority_topics
 from redbroker.operations.dead_letters.letters import load_closed_offsets, read_dead_letters, resolve_span
 from redbroker.operations.dead_letters.reruns import Routes
-from redbroker.operations.dead_letters.resending import Selection, explain_no_route, find_obstacle
+from redbroker.operations.dead_letters.resending import Selection, explain_no_route, find_obstacle, is_sendable
 from redbroker.operations.dead_letters.siblings import Position, Siblings
+from redbroker.operations.dead_letters.unread_topics import UnreadTopics
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -50,7 +52,9 @@ async def preview_resend(cluster: Cluster, topic: Topic, selection: Selection) -
     """Read the selected dead letters of a topic, and return where they would be sent. This changes nothing."""
     closed_offsets = await load_closed_offsets(cluster, topic)
     siblings = Siblings(only_failed_group=selection.only_failed_group)
-    await siblings.load(cluster, topic, closed_offsets, included=selection.positions)
+    is_sent = partial(is_sendable, selection, closed_offsets)
+    await siblings.load(cluster, topic, closed_offsets, included=selection.positions, is_sent=is_sent)
+    unread_topics = UnreadTopics(cluster)
     routes = Routes(cluster)
     preview = ResendPreview()
     merged_positions: set[Position] = set()
@@ -62,7 +66,11 @@ async def preview_resend(cluster: Cluster, topic: Topic, selection: Selection) -
             preview.notes.add(OTHER_SOURCE_NOTE)
         if not is_selected or (dead_letter.partition, dead_letter.record.offset) in merged_positions:
             continue
-        if obstacle := find_obstacle(dead_letter, selection):
+        dead_letter = siblings.widen(dead_letter)
+        obstacle = find_obstacle(dead_letter, selection)
+        if not obstacle and selection.corrected is None and not selection.only_failed_group:
+            obstacle = await unread_topics.explain(dead_letter)
+        if obstacle:
             preview.skipped[obstacle] += 1
             continue
         # A corrected value replaces the whole record, and not only the part that has failed.
