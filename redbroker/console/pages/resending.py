@@ -35,6 +35,7 @@ from redbroker.operations.dead_letters.letters import DeadLetter, Span, count_by
 from redbroker.operations.dead_letters.resending import Selection, find_obstacle, resend
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.dead_letters.targets import explain_not_shown, explain_outside_queue, list_redrive_targets
+from redbroker.operations.dead_letters.unread_topics import UnreadTopics
 from redbroker.operations.repeats import check_resend
 
 if TYPE_CHECKING:
@@ -61,10 +62,11 @@ async def show_resend_preview(request: Request) -> Response:
     starts, ends = await resolve_span(console.cluster, topic, positions=())
     selection = Selection(cause=cause)
     open_letters, is_complete = await read_open_dead_letters(console, topic, ends, cause)
+    unread_topics = UnreadTopics(console.cluster)
     dead_letters = []
     skipped_by_reason = Counter[str]()
     for dead_letter in open_letters:
-        if obstacle := find_obstacle(dead_letter, selection):
+        if obstacle := find_obstacle(dead_letter, selection) or await unread_topics.explain(dead_letter):
             skipped_by_reason[obstacle] += 1
         else:
             dead_letters.append(dead_letter)

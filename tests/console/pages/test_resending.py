@@ -1,8 +1,11 @@
-"""The console warns of a dead letter whose record a join still keeps, and does not count it for a resend."""
+"""The console warns of dead letters of streams that cannot be resent as usual, and does not count them."""
 
 from __future__ import annotations
 
 from redbroker import Connection, Producer
+from redbroker.admin.reports.applications import get_application_store
+from redbroker.base.retry_topics import RESUME_HEADERS
+from redbroker.streams.description import Application, SubtopologyDescription
 from redbroker.streams.tasks.dead_letters import KEPT_HEADERS
 from tests.console.pages.test_trace import PLACED_MS, build_failure
 from tests.console.text_browser import TextBrowser
@@ -23,4 +26,23 @@ def test_each_page_says_that_results_can_come_twice(site: Site) -> None:
     assert "Results can come twice" in TextBrowser(site, "/trace?value=7").text
     preview = TextBrowser(site, "/dead-letters/orders.dlq/resend").text
     assert "This leaves 1 dead letter: it may have other results" in preview
+    assert "No dead letter is left to resend" in preview
+
+
+async def fill_unread_part(connection: Connection) -> None:
+    for name in ("orders", "orders.dlq", "shop-words"):
+        await connection.engine.topics.create(name, 1)
+    unused = SubtopologyDescription(name="1", topics=["shop-words"], internal=["shop-words"], operations=[], stores={})
+    application = Application(id="shop", parts=[unused])
+    await get_application_store(connection.engine).change("shop", lambda _: application.stored())
+    failure = build_failure("shop", "ValueError", f"orders/0/0/{PLACED_MS}")
+    part = dict(zip(RESUME_HEADERS, (b"shop-words", b"7", b"tea"), strict=True))
+    async with Producer(connection) as producer:
+        await producer.send("orders.dlq", b"green tea", key=b"7", headers={**failure, **part})
+
+
+def test_the_preview_leaves_out_a_part_whose_topic_is_no_longer_read(site: Site) -> None:
+    site.run(fill_unread_part)
+    preview = TextBrowser(site, "/dead-letters/orders.dlq/resend").text
+    assert "not in the topology any more" in preview
     assert "No dead letter is left to resend" in preview
