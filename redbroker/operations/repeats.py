@@ -22,8 +22,8 @@ from redbroker.operations.trace.outcomes import (
     HANDLED_AGAIN,
     KEPT_WARNING,
     MAYBE_HANDLED_AGAIN,
-    NEW_TIME_WARNING,
     NOT_COMMITTED,
+    STREAM_WARNING,
     WAITS_AGAIN,
 )
 from redbroker.operations.trace.timeline import build_lines
@@ -216,8 +216,8 @@ def _add_repetitions(
         outcome = outcomes.get((origin, letter.group))
         if outcome is None:
             continue
-        if NEW_TIME_WARNING in outcome.repair_warning and NEW_TIME_WARNING not in findings.notes:
-            findings.notes.append(NEW_TIME_WARNING)
+        if STREAM_WARNING in outcome.repair_warning and STREAM_WARNING not in findings.notes:
+            findings.notes.append(STREAM_WARNING)
         if outcome.state in UNFINISHED_STATES:
             findings.repeats.append(
                 f"{origin} was sent to the group {letter.group} again after it became {letter.position}, or still"

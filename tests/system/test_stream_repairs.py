@@ -104,6 +104,17 @@ async def test_a_resend_says_that_the_record_counts_in_a_later_window(app: RedBr
     assert window.start_ms > sent_ms
 
 
+async def test_a_row_of_a_table_is_not_resent_without_a_warning(app: RedBroker) -> None:
+    words = app.table("in", partitions=1, dlq="dead").to_stream().flat_map(str.split).group_by(lambda word: word)
+    words.aggregate(lambda: 0, lambda word, count: count + 1 // (word != "be"), store="counts")
+    async with app:
+        await app.send("in", "to be", key="ann")
+        await asyncio.sleep(SETTLE_S)
+        cluster = OverRedis(app.connection.engine)
+        findings = await check_resend(cluster, cluster.get_topics()["dead"], Selection(), may_read=cluster.is_readable)
+    assert any("can also repeat results" in note for note in findings.notes)
+
+
 async def test_a_record_of_an_internal_topic_is_not_done(app: RedBroker) -> None:
     app.stream("in", partitions=1, dlq="dead").repartition().map(lambda number: 1 // number).to("out")
     async with app:

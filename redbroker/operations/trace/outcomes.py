@@ -42,9 +42,10 @@ MAYBE_HANDLED_AGAIN = (
     " A restart or rebalance during that wait has repeated both."
 )
 KEPT_WARNING = "Results can come twice if it is resent: its record may have other results, or still wait in a join."
-NEW_TIME_WARNING = (
+STREAM_WARNING = (
     "Windows and joins of a stream application count a resent record at the time of the resend. With timestamp=, it"
-    " keeps its time, but is late if its window has closed."
+    " keeps its time, but is late if its window has closed. A resend can also repeat results: if the record is a row of"
+    " a table, or if you have already resent it with a corrected value."
 )
 UNKNOWN_AFTER_RESEND = (
     "The outcome of the resend is not known. If it has failed again, `redbroker dlq list` shows a new dead letter."
@@ -156,7 +157,7 @@ def _explain_repair(progress: GroupProgress, letter: Copy) -> str:
     if dict(letter.record.headers).get(KEPT_HEADER):
         sentences.append(KEPT_WARNING)
     if progress.kind == "consumer" and not progress.takes_reruns:  # as a stream application, it has no retry topics
-        sentences.append(NEW_TIME_WARNING)
+        sentences.append(STREAM_WARNING)
     return " ".join(sentences)
 
 
