@@ -240,7 +240,8 @@ def test_with_few_permissions_no_error_names_a_server() -> None:
 
 def test_the_change_of_a_topic_names_no_application_of_others(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     async def applications(*_: Any) -> list[Any]:
-        return [SimpleNamespace(id="payroll", parts=[SimpleNamespace(topics=["orders"], stores=["sums"])])]
+        part = SimpleNamespace(topics=["orders"], stores=["sums"])
+        return [SimpleNamespace(id="payroll", parts=[part], operations=lambda: [SimpleNamespace(topic="orders")])]
 
     async def fill(connection: Connection) -> None:
         await connection.engine.topics.create("orders", 1)

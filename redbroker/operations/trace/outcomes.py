@@ -139,7 +139,7 @@ def decide_without_progress(
         return Outcome(group, "unknown", newest.attempts, newest.error, retry=newest.position, detail=NO_PROGRESS)
     letters = [copy for copy in own_copies if copy.kind == "dead letter"]
     outcome = decide_outcome(GroupProgress(group, takes_reruns=exists), letters, letter_states)
-    return outcome if exists else replace(outcome, detail=NO_GROUP)
+    return outcome if exists else replace(outcome, detail=NO_GROUP, repair_warning="")
 
 
 def _choose_repair(progress: GroupProgress, letter: Copy) -> Repair:
