@@ -139,7 +139,7 @@ def decide_without_progress(
         return Outcome(group, "unknown", newest.attempts, newest.error, retry=newest.position, detail=NO_PROGRESS)
     letters = [copy for copy in own_copies if copy.kind == "dead letter"]
     outcome = decide_outcome(GroupProgress(group, takes_reruns=exists), letters, letter_states)
-    return outcome if exists else replace(outcome, detail=NO_GROUP, repair_warning="")
+    return outcome if exists else replace(outcome, detail=NO_GROUP)
 
 
 def _choose_repair(progress: GroupProgress, letter: Copy) -> Repair:
@@ -156,7 +156,8 @@ def _explain_repair(progress: GroupProgress, letter: Copy) -> str:
     sentences = []
     if dict(letter.record.headers).get(KEPT_HEADER):
         sentences.append(KEPT_WARNING)
-    if progress.kind == "consumer" and not progress.takes_reruns:  # as a stream application, it has no retry topics
+    # A stream application has offsets, but reads no retry topics.
+    if progress.kind == "consumer" and progress.commits and not progress.takes_reruns:
         sentences.append(STREAM_WARNING)
     return " ".join(sentences)
 
