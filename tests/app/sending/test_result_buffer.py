@@ -71,6 +71,7 @@ async def test_a_result_that_its_topic_rejects_is_a_failure_of_the_handler() -> 
         assert "MESSAGE_TOO_LARGE" in str(t.failures[0][1])
 
 
+@pytest.mark.virtual_time
 async def test_results_that_cannot_be_stored_yet_need_limited_memory(valkey: Server) -> None:
     app = RedBroker(valkey.url, buffer_bytes=2_000)
     free = asyncio.Event()
