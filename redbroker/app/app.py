@@ -40,6 +40,7 @@ from redbroker.app.values.encoding import Encoding
 from redbroker.base.durations import Duration, to_ms
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.types import Sent
+from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.jobs.records import list_priority_topics
 from redbroker.settings.config import SettingsError
 from redbroker.streams.query import Query
@@ -249,6 +250,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         The app creates the topics at the start. Raises ValueError if the name is already declared as a topic or a
         queue, `KafkaError` if it or `dlq` is no valid topic name, and ValueError or TypeError for other arguments.
         """
+        check_topic_argument("name", name)
         lock_ms = to_ms("lock", lock, min_ms=LOCK_MS_MIN)
         keep_ms = to_ms("keep", keep)
         topic_names = list_priority_topics(name) if priorities else [name]

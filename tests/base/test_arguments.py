@@ -81,6 +81,7 @@ async def look_up(value: Any) -> Any: ...
         (lambda: subscribe(to="my results"), "'my results' contains characters"),
         (lambda: subscribe(group=""), "A group id is 1 to"),
         (lambda: subscribe(group=5), "group = 5 is wrong: it is a string"),
+        (lambda: app().queue(app().topic("known"), priorities=True), 'Fix: name="known"'),
         (lambda: app().queue("jobs", dlq="my dlq"), "'my dlq' contains characters"),
         (lambda: app().queue("jobs").every("1m", b"", unique=""), "unique = '' is wrong"),
         # types
