@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
-from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict
+from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
 
 import orjson
 
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.results import StoredJob
     from redbroker.machines.group import Group
+
+T = TypeVar("T")
 
 RECORDS_MAX = 500
 """The most records that one request can name."""
@@ -118,10 +120,10 @@ async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
         ):
             rows += group_rows
     if request.options.get("times"):
-        times_ms = _parse_times(request.options["times"])
+        times_ms = _parse_list(request, "times", int, items_are="timestamps")
         for row_chunk in split_into_chunks(rows, AT_ONCE):
             await asyncio.gather(*(_add_backlog(engine, row, times_ms, request) for row in row_chunk))
-    asked_groups = _parse_groups(request.options.get("groups", "[]"))
+    asked_groups = _parse_list(request, "groups", str, items_are="names")
     visible_groups = [name for name in asked_groups if request.sees_group(name)]
     return {
         "rows": rows,
@@ -143,30 +145,18 @@ async def _add_backlog(engine: Engine, row: ProgressRow, times_ms: Collection[in
         row["backlog"] = backlog
 
 
-def _parse_times(option: str) -> list[int]:
-    """Parse the option `times`. Raises `UsageError` unless it is a list of up to `RECORDS_MAX` timestamps."""
-    error = UsageError(f"the option times is a list of up to {RECORDS_MAX} timestamps")
+def _parse_list(request: ReportRequest, name: str, item_type: type[T], *, items_are: str) -> list[T]:
+    """Parse an option that is a JSON list. Raises `UsageError` unless it has up to `RECORDS_MAX` items of this type."""
+    error = UsageError(f"the option {name} is a list of up to {RECORDS_MAX} {items_are}")
     try:
-        times_ms = orjson.loads(option)
+        items = orjson.loads(request.options.get(name, "[]"))
     except ValueError:
         raise error from None
-    if not isinstance(times_ms, list) or len(times_ms) > RECORDS_MAX:
+    if not isinstance(items, list) or len(items) > RECORDS_MAX:
         raise error
-    if not all(isinstance(time_ms, int) for time_ms in times_ms):
+    if not all(isinstance(item, item_type) for item in items):
         raise error
-    return times_ms
-
-
-def _parse_groups(option: str) -> list[str]:
-    """Parse the option `groups`. Raises `UsageError` unless it is a list of up to `RECORDS_MAX` names."""
-    error = UsageError(f"the option groups is a list of up to {RECORDS_MAX} names")
-    try:
-        names = orjson.loads(option)
-    except ValueError:
-        raise error from None
-    if not isinstance(names, list) or len(names) > RECORDS_MAX or not all(isinstance(name, str) for name in names):
-        raise error
-    return names
+    return items
 
 
 def _parse_records(option: str) -> list[NamedRecord]:
