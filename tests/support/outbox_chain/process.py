@@ -47,7 +47,10 @@ class Process:
         self._app = RedBroker(setup.storage, **times)
         self._orders = self._app.topic("orders", key=str, value=int, partitions=PARTITIONS)
         self._invoices = self._app.topic("invoices", key=str, value=int, partitions=PARTITIONS)
-        self._outbox = self._app.outbox(self._library.source, poll=None, lock="1s" if setup.faults else "10s")
+        options: dict[str, Any] = {"lock": "1s" if setup.faults else "10s"}
+        if service != setup.polling_service:
+            options["poll"] = None
+        self._outbox = self._app.outbox(self._library.source, **options)
 
     async def write(self, writer: int) -> None:
         """Run the transactions of a writer, several at a time. Its app does not run, so it has no relay."""

@@ -30,6 +30,8 @@ STACKS = [
     *(("sqlite", *client) for client in SQLITE_CLIENTS),
 ]
 STYLES = ["is_new", "option"]
+SENDERS = ["shop", "billing"]
+"""The services whose outboxes have events. In each run, one polls, and the other waits for notifications."""
 each_stack = pytest.mark.parametrize(("server", "library", "driver"), STACKS)
 
 
@@ -63,7 +65,7 @@ def urls(request: pytest.FixtureRequest, server: str, driver: str, tmp_path: Pat
 def make_setup(
     valkey: Server, urls: dict[str, sa.URL], pgbouncer_port: int | None, library: str, tmp_path: Path
 ) -> MakeSetup:
-    def make(*, style: str, seed: int, faults: dict[str, list[Fault]]) -> Setup:
+    def make(*, style: str, seed: int, faults: dict[str, list[Fault]], polling_service: str = "billing") -> Setup:
         return Setup(
             folder=tmp_path,
             storage=valkey.url,
@@ -71,6 +73,7 @@ def make_setup(
             library=library,
             style=style,
             seed=seed,
+            polling_service=polling_service,
             faults=faults,
             pgbouncer_port=pgbouncer_port,
         )
@@ -101,9 +104,13 @@ def test_each_event_has_one_effect_after_a_fault_of_each_part(make_setup: MakeSe
 def test_each_event_has_one_effect_after_random_faults(
     make_setup: MakeSetup, server: str, library: str, driver: str, style: str
 ) -> None:
-    seed = len(STYLES) * STACKS.index((server, library, driver)) + STYLES.index(style)
+    stack_index = STACKS.index((server, library, driver))
+    style_index = STYLES.index(style)
+    seed = len(STYLES) * stack_index + style_index
+    polling_service = SENDERS[(stack_index + style_index) % len(SENDERS)]  # each stack and each style gets both
     faults = draw_faults(seed, can_cut=server != "sqlite")
-    check_run(Chain(make_setup(style=style, seed=seed, faults=faults), replicas=2))
+    setup = make_setup(style=style, seed=seed, faults=faults, polling_service=polling_service)
+    check_run(Chain(setup, replicas=2))
 
 
 @pytest.mark.long
