@@ -23,7 +23,7 @@ from tests.support.command import command
 from tests.support.repetitions import in_long
 from tests.support.servers import Server, redis_binary
 from tests.support.worker import response_of
-from tests.system.stored import losses, outbox_marks, routes, streams_group
+from tests.system.stored import labels, limits, losses, mailing, outbox_marks, repairs, resets, routes, streams_group
 from tests.system.stored.cluster import GROUPS, TOPICS, YEAR_2020_MS, a_worker, read_audit, until_forgotten
 from tests.system.stored.fixture import FIXTURES, a_folder, commands_of, finish, make, read, unpack
 
@@ -66,6 +66,13 @@ def quotas_of(fact: str) -> Any:
         ({each.entity_type: each.entity_name for each in entry.entity}, {each.key: each.value for each in entry.values})
         for entry in response_of(DESCRIBE_QUOTAS, 0, body).entries
     ]
+
+
+def drop_what_expires_with_groups(stored: dict[str, Any]) -> None:
+    """Remove the groups from the facts, and the partition whose finished repairs are deleted with its group."""
+    del stored["groups"]
+    for name in ("start", "records", f"from {YEAR_2020_MS + 5}", f"from {YEAR_2020_MS + 5_001}"):
+        stored[name].pop(repairs.FINISHED_PARTITION, None)
 
 
 def differences(before: Any, now: Any, place: str = "") -> list[str]:
@@ -123,6 +130,23 @@ def test_the_storage_knows_which_rows_of_an_outbox_are_its_own(archive: Path, se
     assert marks == set(facts.get("outbox_marks", marks_without_key))
 
 
+@each_release
+def test_the_members_of_a_group_keep_their_labels(archive: Path, server: Server) -> None:
+    with a_folder() as folder:
+        facts = unpack(archive, folder)
+        load(folder, server)
+    assert anyio.run(labels.read, server.url) == facts.get("labels", [])
+
+
+@each_release
+def test_an_outbox_is_not_sent_to_another_cluster(archive: Path, server: Server) -> None:
+    with a_folder() as folder:
+        facts = unpack(archive, folder)
+        if "outbox_marks" not in facts:
+            pytest.skip("its outbox belonged to no cluster")
+        anyio.run(mailing.until_refused, server.url, folder)
+
+
 @pytest.mark.long
 def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server, tmp_path: Path) -> None:
     """After a release, it is too late to correct what its fixture lacks."""
@@ -131,13 +155,21 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
     with a_folder() as folder:
         facts = unpack(archive, folder)
         commands = commands_of(folder).read_bytes()
-    assert [name for name in routes.STORED_NAMES if name not in commands] == []
+    assert [name for name in (*routes.STORED_NAMES, *limits.STORED_NAMES) if name not in commands] == []
     assert facts["losses"] == [["a.b_c-D", 0, 20, 12, YEAR_2020_MS + 1000]]
     assert facts["apps"]["mailing"]["states"]["duplicate"] == "delayed"
     assert facts["apps"]["routes"] == routes.RESULTS
+    assert facts["apps"]["limits"] == limits.RESULTS
+    assert facts["apps"]["repairs"] == repairs.RESULTS
+    assert facts["apps"]["resets"] == resets.RESULTS
+    assert facts["labels"]
     [mark] = facts["outbox_marks"]
     assert mark != UNMARKED
     test_the_storage_knows_which_rows_of_an_outbox_are_its_own(archive, server)
+    server.flush()
+    test_the_members_of_a_group_keep_their_labels(archive, server)
+    server.flush()
+    test_an_outbox_is_not_sent_to_another_cluster(archive, server)
     server.flush()
     test_the_reports_of_lost_records_are_there(archive, server)
     server.flush()
@@ -192,5 +224,6 @@ def test_the_folder_of_the_embedded_server_opens_and_empty_groups_expire(archive
         with a_worker(f"embedded:{folder}/data", folder / "bucket", kept_ms=60_000) as worker:
             now = read(worker, has_all=facts["has_all"])
             until_forgotten(worker)
-        del facts["stored"]["groups"], now["stored"]["groups"]
+        for stored in (facts["stored"], now["stored"]):
+            drop_what_expires_with_groups(stored)
         assert not differences(facts["stored"], now["stored"])

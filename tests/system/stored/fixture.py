@@ -6,6 +6,7 @@ A fixture contains
     bucket/     the older records of a tiered topic
     voter/      the folder of a voter
     service.db  the outbox and the inbox of a service
+    repairs.db  the inbox of the groups whose records were repaired
     jobs.json   the ids of its jobs
     facts.json  what `read` and `finish` returned in the version that stored the data, and where the folder was
 """
@@ -26,7 +27,19 @@ from typing import Any
 from examples.processes import Process
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
-from tests.system.stored import apps, cluster, depot, losses, mailing, outbox_marks, routes
+from tests.system.stored import (
+    apps,
+    cluster,
+    depot,
+    labels,
+    limits,
+    losses,
+    mailing,
+    outbox_marks,
+    repairs,
+    resets,
+    routes,
+)
 
 FIXTURES = Path(__file__).parent / "fixtures"
 REWRITTEN_BYTES = 200
@@ -54,6 +67,9 @@ def make(archive: Path) -> None:
             cluster.fill(worker, storage)
         with cluster.a_worker(storage, bucket) as worker:  # the server has restarted, so leader epochs begin
             cluster.send(cluster.Producer(cluster.client(worker.address)), "orders", [b"after a restart"])
+            if repairs.HAS_REPAIRS:
+                repairs.begin(storage, folder)
+                resets.begin(storage, folder)
             asyncio.run(begin_apps(storage, folder))
             if has_all:
                 cluster.until_tiered(storage)
@@ -71,12 +87,13 @@ def make(archive: Path) -> None:
             audit = {"audit": cluster.read_audit(storage)} if cluster.HAS_AUDIT else {}
             reports = {"losses": asyncio.run(losses.read(storage))} if losses.HAS_LOSSES else {}
             marks = {"outbox_marks": asyncio.run(outbox_marks.read(storage))} if outbox_marks.HAS_MARKS else {}
+            members = {"labels": asyncio.run(labels.read(storage))} if labels.HAS_LABELS else {}
             with cluster.a_worker(storage, bucket) as worker:
                 facts = (
                     audit | reports | read(worker, has_all=has_all) | finish(worker, storage, folder, has_all=has_all)
                 )
             (folder / "facts.json").write_text(
-                json.dumps({"folder": str(folder), "has_all": has_all, **marks, **facts})
+                json.dumps({"folder": str(folder), "has_all": has_all, **marks, **members, **facts})
             )
             packed.add(folder / "facts.json", "facts.json")
 
@@ -90,6 +107,8 @@ async def begin_apps(storage: str, folder: Path) -> None:
             await outbox_marks.fill(engine)
         if routes.HAS_COPIES:
             await routes.begin(storage)
+        if limits.HAS_LIMITS:
+            await limits.begin(storage, engine)
         await depot.begin(storage, engine)
         await mailing.begin(storage, engine, folder)
     await apps.begin(storage)
@@ -135,6 +154,11 @@ def finish(worker: Process, storage: str, folder: Path, *, has_all: bool) -> Any
     finished = asyncio.run(finish_apps())
     if of_routes := asyncio.run(routes.finish(storage)):
         finished["routes"] = of_routes
+    if of_limits := asyncio.run(limits.finish(storage)):
+        finished["limits"] = of_limits
+    if (folder / repairs.DATABASE).exists():
+        finished["repairs"] = repairs.finish(storage, folder)
+        finished["resets"] = resets.finish(storage)
     outputs = apps.topics(has_all=has_all) + (depot.OUTPUTS if is_after_0_7 else ())
     return as_json({"apps": finished, "cluster": cluster.finish(worker, outputs, has_all=has_all)})
 

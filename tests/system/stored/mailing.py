@@ -133,3 +133,15 @@ async def finish(storage: str, engine: Engine, folder: Path) -> dict[str, Any]:
         facts["states"] = {name: (status := await job.status()) and status.state for name, job in jobs.items()}
         facts["is unique"] = await service.mails.cancel("later")
     return facts | {"handled": service.handled, "ran": sorted(service.ran)}
+
+
+async def until_refused(storage: str, folder: Path) -> None:
+    """Run the service with the storage of another cluster, until its relay refuses to send the outbox."""
+    app = Service(storage, folder).app
+
+    async def is_refused() -> bool:
+        health: Any = app.health()
+        return bool(health["outbox"]["state"] == "refused")
+
+    async with app:
+        await until(is_refused)

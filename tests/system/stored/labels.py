@@ -1,0 +1,23 @@
+"""The service, process and handler of the members of a group. Releases up to 0.8 store none."""
+
+from __future__ import annotations
+
+from importlib.util import find_spec
+from typing import Any
+
+from redbroker.engine import Engine
+from redbroker.settings.config import Settings
+
+HAS_LABELS = find_spec("redbroker.machines.member_label") is not None
+GROUP = "jobs"
+"""The process of `apps.lock_jobs` dies as its member."""
+
+
+async def read(storage: str) -> list[list[Any]]:
+    """Return the labels of the members. A worker removes dead members, so read them before one starts."""
+    from redbroker.machines.reconciliation import get_label
+
+    async with Engine.open(Settings(storage_url=storage)) as engine:
+        group = await engine.groups.get(GROUP)
+    labels = [get_label(member) for member in group.members.values()] if group else []
+    return [[label.service, label.host, label.pid, label.handler] for label in labels if label]
