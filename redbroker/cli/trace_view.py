@@ -107,7 +107,10 @@ def _describe_repair(line: Line, outcome: Outcome, letter_arguments: str) -> Ite
         yield f"repair: redbroker dlq resend {letter_arguments} --only-failed-group"
     elif outcome.repair == "resend to all":
         yield f"repair: redbroker dlq resend {letter_arguments}"
-        yield "        this group cannot get it alone: all groups of the topic may handle it again"
+        if outcome.is_part:
+            yield "        this sends only the part that has failed, and only to this application"
+        else:
+            yield "        this group cannot get it alone: all groups of the topic may handle it again"
     else:
         topic, partition, offset = line.origin
         yield f"repair: redbroker group rerun {shlex.join([outcome.group, topic])} {partition}:{offset}"

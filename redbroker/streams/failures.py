@@ -3,12 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.streams.nodes import Node, Source
     from redbroker.streams.records import Headers
+
+Repetition = Literal["nothing", "row", "results"]
+"""What a failed record repeats if it is sent to its topic again.
+
+    nothing  it has had no result
+    row      it sets its row of a table again, which changes no result
+    results  it may have had results, which would come twice
+"""
 
 
 class DeadLetter(NamedTuple):
@@ -35,13 +43,12 @@ class Failures:
         """
         return {}
 
-    def may_repeat_effects(self, source: Source) -> bool:
-        """Return whether a record may have had other effects before it reached the internal topic `source`.
+    def find_repetition(self, origin: Source, failed: Node) -> Repetition:
+        """Return what is repeated if a record of `origin` is sent again, after `failed` has dropped its result.
 
-        For example, an earlier operation may have counted it. If its dead letter were later sent to the original topic
-        again, these effects would be repeated.
+        This base class knows no topology, and so assumes the worst.
         """
-        return False
+        return "results"
 
     def remove_duplicates(self, records: Sequence[ConsumerRecord]) -> Sequence[ConsumerRecord]:
         """Return the records of one partition without those that a reset skips, because they were resent."""

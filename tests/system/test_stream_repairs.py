@@ -104,15 +104,49 @@ async def test_a_resend_says_that_the_record_counts_in_a_later_window(app: RedBr
     assert window.start_ms > sent_ms
 
 
-async def test_a_row_of_a_table_is_not_resent_without_a_warning(app: RedBroker) -> None:
+async def test_the_failed_parts_of_a_row_are_resent_alone(app: RedBroker) -> None:
+    wrong = {"be", "or"}
     words = app.table("in", partitions=1, dlq="dead").to_stream().flat_map(str.split).group_by(lambda word: word)
-    words.aggregate(lambda: 0, lambda word, count: count + 1 // (word != "be"), store="counts")
+    words.aggregate(lambda: 0, lambda word, count: count + 1 // (word not in wrong), store="counts")
     async with app:
-        await app.send("in", "to be", key="ann")
+        await app.send("in", "to be or", key="ann")
         await asyncio.sleep(SETTLE_S)
+        [line] = (await trace(OverRedis(app.connection.engine), "ann")).lines
+        shown = " ".join(row.plain for row in _render_outcome(line, line.outcomes[0], group_chars=0))
+        assert "only the part" in shown
+        assert "all groups" not in shown
+
+        wrong.clear()
+        await resend_and_settle(app, Selection())
+        assert {word: count async for word, count in app.query("counts").items()} == {"to": 1, "be": 1, "or": 1}
+
+
+@pytest.mark.parametrize("counts_changes", [False, True])
+async def test_a_grouped_row_is_left_out_only_if_it_would_count_twice(app: RedBroker, counts_changes: bool) -> None:
+    rows = app.table("in", partitions=1, dlq="dead")
+    rows.to("copy")
+    rows.group_by(lambda row: "all").count().to("sizes")
+    shares = rows.group_by(lambda row: "all").aggregate(int, lambda row, total: 1 // row, lambda row, total: 0)
+    shares.to_stream().map(str).to("shares")
+    if counts_changes:
+        rows.to_stream().group_by_key().count()
+    async with app:
+        await app.send("in", 0, key="ann")
+        await asyncio.sleep(SETTLE_S)
+        outcome = await resend_and_settle(app, Selection())
+    assert (outcome.sent.total(), outcome.skipped.total()) == ((0, 1) if counts_changes else (1, 0))
+
+
+async def test_the_preview_leaves_out_a_dead_letter_whose_topic_is_deleted(app: RedBroker) -> None:
+    app.topic("dead", partitions=1)
+    async with app:
+        failure = {"redbroker-attempt": "1", "redbroker-group": "app", "redbroker-origin": "gone/0/0/0"}
+        await app.send("dead", b"tea", headers=failure)
         cluster = OverRedis(app.connection.engine)
-        findings = await check_resend(cluster, cluster.get_topics()["dead"], Selection(), may_read=cluster.is_readable)
-    assert any("can also repeat results" in note for note in findings.notes)
+        preview = await preview_resend(cluster, cluster.get_topics()["dead"], Selection())
+        outcome = await resend_and_settle(app, Selection())
+    assert not preview.targets
+    assert preview.skipped == outcome.skipped == {"there is no topic gone": 1}
 
 
 async def test_a_record_of_an_internal_topic_is_not_done(app: RedBroker) -> None:

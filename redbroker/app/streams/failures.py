@@ -8,17 +8,17 @@ from __future__ import annotations
 
 import logging
 from bisect import bisect_left
-from collections import Counter
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.app.retries import build_failure_headers, parse_history
+from redbroker.app.streams.repetition import find_repetition
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error, format_error_location
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import format_record_position
 from redbroker.engine.metadata.topic import check_topic_argument
-from redbroker.streams.failures import DeadLetter, Failures
+from redbroker.streams.failures import DeadLetter, Failures, Repetition
 from redbroker.streams.nodes import Node
 from redbroker.streams.values.any_value import ANY, decode_value
 
@@ -30,22 +30,6 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger(get_earlier_logger_name(__name__))
-
-ONE_TO_ONE = (
-    "source",
-    "sink",
-    "filter",
-    "map",
-    "map_async",
-    "peek",
-    "select_key",
-    "merge",
-    "branch",
-    "table",
-    "table_lookup",
-    "global_join",
-)
-"""Operations that have at most one result for each record, and count nothing."""
 
 
 def check_failures(topic: str, on_failure: OnFailure | None, dlq: str | None) -> OnFailure:
@@ -99,6 +83,7 @@ class StreamFailures(Failures):
         self._topology = topology
         self._application_id = application_id
         self._clock = clock
+        self._repetitions: dict[tuple[Source, Node], Repetition] = {}
         self.after_max_ms = after_max_ms
         self.continues = any(source.on_failure != "raise" for source in topology.sources.values())
 
@@ -157,22 +142,11 @@ class StreamFailures(Failures):
                 upstream[current] = source
         return upstream
 
-    def may_repeat_effects(self, source: Source) -> bool:
-        """Return whether sending a record's original again could repeat effects that it had before it reached `source`.
-
-        `source` reads an internal topic. Effects can repeat if an operation before that topic counts or multiplies
-        records, or passes its results to several operations. They cannot if all records come from tables, because
-        setting a row again changes nothing.
-        """
-        upstream = self.find_upstream(source.node)
-        del upstream[source.node]
-        origins = [origin for origin in upstream.values() if origin is not None]
-        if all(origin.is_table and not origin.is_read_twice for origin in origins):
-            return False
-        child_counts = Counter[Node]()
-        for node in self._topology.nodes:
-            child_counts.update(parent for parent in node.parents if parent.operation != "branch")
-        return any(node.operation not in ONE_TO_ONE or child_counts[node] > 1 for node in upstream)
+    def find_repetition(self, origin: Source, failed: Node) -> Repetition:
+        """Return what is repeated if a record of `origin` is sent again, after `failed` has dropped its result."""
+        if (origin, failed) not in self._repetitions:
+            self._repetitions[origin, failed] = find_repetition(self._topology, origin, failed)
+        return self._repetitions[origin, failed]
 
     def handle(
         self, origins: Sequence[Source], record: ConsumerRecord, error: Exception, name: str = ""

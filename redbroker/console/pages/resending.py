@@ -62,7 +62,8 @@ async def show_resend_preview(request: Request) -> Response:
     starts, ends = await resolve_span(console.cluster, topic, positions=())
     selection = Selection(cause=cause)
     open_letters, is_complete = await read_open_dead_letters(console, topic, ends, cause)
-    unread_topics = UnreadTopics(console.cluster)
+    cluster = PreviewCluster(request)
+    unread_topics = UnreadTopics(cluster)
     dead_letters = []
     skipped_by_reason = Counter[str]()
     for dead_letter in open_letters:
@@ -81,7 +82,6 @@ async def show_resend_preview(request: Request) -> Response:
         if not route.refusal:
             group_targets[route.topic] += count
     counts = await count_by_state(console.cluster, topic)
-    cluster = PreviewCluster(request)
     findings = await check_resend(cluster, topic, selection, may_read=cluster.may_read)
     return render_page(
         request,

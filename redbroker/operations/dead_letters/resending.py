@@ -178,7 +178,9 @@ class _ResendRun:
         self._explain_refusal = refusal
         self._routes = Routes(sender.cluster)
         self._unread_topics = UnreadTopics(sender.cluster)
-        self._siblings = Siblings(only_failed_group=selection.only_failed_group)
+        self._siblings = Siblings(
+            only_failed_group=selection.only_failed_group, is_corrected=selection.corrected is not None
+        )
         self._merged_positions: set[Position] = set()
         self.chunk: list[_Copy] = []
         """The records that are sent next, or right now."""
@@ -248,7 +250,7 @@ class _ResendRun:
             reason = explain_no_route(route, dead_letter)
             if route.topic != route.source:  # only its queue reads the topic of a job
                 copy = copy._replace(route=route)
-        if not reason and selection.corrected is None:
+        if not reason and not selection.only_failed_group:
             reason = await self._unread_topics.explain(dead_letter)
         reason = reason or self._explain_refusal(copy.target) or await _prepare_target(cluster, copy)
         if reason:

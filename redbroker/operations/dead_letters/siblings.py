@@ -4,6 +4,7 @@ Each group that fails on a record writes its own dead letter. A record that is a
 these groups. A record that is sent to one group repairs only the dead letters of that group.
 
 A record that is appended to its topic also reaches stream applications. So it repairs its failed parts, too.
+A corrected value always replaces the whole record.
 """
 
 from __future__ import annotations
@@ -34,7 +35,8 @@ Position = tuple[int, int]
 class Siblings:
     """The positions of the dead letters of a topic, by the record that would be sent for them."""
 
-    def __init__(self, *, only_failed_group: bool) -> None:
+    def __init__(self, *, only_failed_group: bool, is_corrected: bool) -> None:
+        self._is_corrected = is_corrected
         self._only_failed_group = only_failed_group
         self._positions = defaultdict[bytes, list[Position]](list)
         self._part_positions = defaultdict[bytes, list[Position]](list)
@@ -61,9 +63,11 @@ class Siblings:
         return digest.digest()
 
     def widen(self, dead_letter: DeadLetter) -> DeadLetter:
-        """Return the dead letter of a part as that of its whole record, if that is sent anyway. Else, unchanged."""
+        """Return the dead letter of a part as that of its whole record, if that is sent. Else, unchanged."""
         whole = self._find_whole(dead_letter)
-        return whole if whole and self.identify(whole) in self._sent_whole else dead_letter
+        if whole and (self._is_corrected or self.identify(whole) in self._sent_whole):
+            return whole
+        return dead_letter
 
     def _find_whole(self, dead_letter: DeadLetter) -> DeadLetter | None:
         """Return the dead letter of a part without that part. None if a resent whole record does not repair it."""

@@ -51,7 +51,7 @@ class ResendPreview:
 async def preview_resend(cluster: Cluster, topic: Topic, selection: Selection) -> ResendPreview:
     """Read the selected dead letters of a topic, and return where they would be sent. This changes nothing."""
     closed_offsets = await load_closed_offsets(cluster, topic)
-    siblings = Siblings(only_failed_group=selection.only_failed_group)
+    siblings = Siblings(only_failed_group=selection.only_failed_group, is_corrected=selection.corrected is not None)
     is_sent = partial(is_sendable, selection, closed_offsets)
     await siblings.load(cluster, topic, closed_offsets, included=selection.positions, is_sent=is_sent)
     unread_topics = UnreadTopics(cluster)
@@ -68,13 +68,12 @@ async def preview_resend(cluster: Cluster, topic: Topic, selection: Selection) -
             continue
         dead_letter = siblings.widen(dead_letter)
         obstacle = find_obstacle(dead_letter, selection)
-        if not obstacle and selection.corrected is None and not selection.only_failed_group:
+        if not obstacle and not selection.only_failed_group:
             obstacle = await unread_topics.explain(dead_letter)
         if obstacle:
             preview.skipped[obstacle] += 1
             continue
-        # A corrected value replaces the whole record, and not only the part that has failed.
-        target = dead_letter.target if selection.corrected is None else dead_letter.history.topic
+        target = dead_letter.target
         if selection.only_failed_group:
             route = await routes.find(dead_letter.history.group, dead_letter.source)
             if route.refusal:

@@ -1,4 +1,4 @@
-"""Finds internal topics that their stream application has stopped reading. A part that is resent there is lost."""
+"""Finds targets of dead letters that are deleted, or are internal topics that their application no longer reads."""
 
 from __future__ import annotations
 
@@ -17,27 +17,41 @@ TOPICS_MAX = 1_000
 
 
 class UnreadTopics:
-    """Asks only once for each internal topic whether it is still read."""
+    """Asks only once for each topic whether a record that is resent to it can be read."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._is_unread: dict[str, bool] = {}
+        self._reasons: dict[tuple[str, bool], str] = {}
 
     async def explain(self, dead_letter: DeadLetter) -> str:
-        """Return why the failed part of a dead letter would never be processed, with the way out, or nothing."""
+        """Return why a dead letter or its failed part would never be processed, or nothing."""
         topic = dead_letter.target
-        if topic == dead_letter.history.topic:
-            return ""
-        if topic not in self._is_unread:
-            if len(self._is_unread) >= TOPICS_MAX:
-                self._is_unread.clear()
-            self._is_unread[topic] = await self._check_unread(topic)
-        if not self._is_unread[topic]:
-            return ""
-        return (
-            f"its failed part is for {topic}, which is not in the topology any more. Fix: send the whole record with"
-            " `redbroker dlq resend --value`, so that its other parts come twice, or dismiss it"
-        )
+        is_part = topic != dead_letter.history.topic
+        if (topic, is_part) not in self._reasons:
+            if len(self._reasons) >= TOPICS_MAX:
+                self._reasons.clear()
+            self._reasons[topic, is_part] = await self._find_reason(topic, is_part=is_part)
+        return self._reasons[topic, is_part]
+
+    async def _find_reason(self, topic: str, *, is_part: bool) -> str:
+        if await self._check_missing(topic):
+            return f"there is no topic {topic}"
+        if is_part and await self._check_unread(topic):
+            return (
+                f"its failed part is for {topic}, which is not in the topology any more. Fix: send the whole record"
+                " with `redbroker dlq resend --value`, so that its other parts come twice, or dismiss it"
+            )
+        return ""
+
+    async def _check_missing(self, topic: str) -> bool:
+        if not self._cluster.caller.sees_topic(topic):
+            return False
+        try:
+            return await self._cluster.find_topic(topic) is None
+        except KafkaError as error:
+            if error.code not in PERMISSION_ERRORS:  # the resend itself reports a topic that is forbidden
+                raise
+            return False
 
     async def _check_unread(self, topic: str) -> bool:
         try:

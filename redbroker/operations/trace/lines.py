@@ -77,6 +77,8 @@ class Outcome:
     """The repair that works for `dead_letter`."""
     repair_warning: str = ""
     """A sentence that says what harm `repair` can do, or nothing. Show it with the repair."""
+    is_part: bool = False
+    """Whether `repair` sends only the failed part of the record, to an internal topic that no other group reads."""
     is_handled: bool = False
     """Whether the group has handled the record since its open dead letter. Then offer to dismiss, and no `repair`."""
 

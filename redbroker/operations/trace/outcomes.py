@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from redbroker.app.jobs.job_results import encode_error, has_succeeded
 from redbroker.app.retries import BEHIND_HEADER
 from redbroker.base.resent_header import read_original_position
-from redbroker.base.retry_topics import KEPT_HEADER
+from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
 from redbroker.operations.trace.lines import Outcome
 
 if TYPE_CHECKING:
@@ -44,8 +44,7 @@ MAYBE_HANDLED_AGAIN = (
 KEPT_WARNING = "Results can come twice if it is resent: its record may have other results, or still wait in a join."
 STREAM_WARNING = (
     "Windows and joins of a stream application count a resent record at the time of the resend. With timestamp=, it"
-    " keeps its time, but is late if its window has closed. A resend can also repeat results: if the record is a row of"
-    " a table, or if you have already resent it with a corrected value."
+    " keeps its time, but is late if its window has closed."
 )
 UNKNOWN_AFTER_RESEND = (
     "The outcome of the resend is not known. If it has failed again, `redbroker dlq list` shows a new dead letter."
@@ -122,7 +121,8 @@ def decide_outcome(
     if letters:
         letter = (open_letters or letters)[-1]
         outcome = replace(outcome, dead_letter=letter.position, repair=_choose_repair(progress, letter))
-        outcome = replace(outcome, is_handled=outcome.detail == HANDLED_AGAIN)
+        is_part = bool(dict(letter.record.headers).get(RESUME_HEADERS[0]))
+        outcome = replace(outcome, is_part=is_part, is_handled=outcome.detail == HANDLED_AGAIN)
         if outcome.state == "dead" and not outcome.is_handled:
             outcome = replace(outcome, repair_warning=_explain_repair(progress, letter))
     has_original = any(copy.kind == "original" for copy in deliveries)

@@ -3,6 +3,9 @@
 A dead letter has the record as its producer wrote it. So records take their position in the log along through internal
 topics, and the record is read again if something fails there. Without such a record, the dead letter has a string or
 JSON.
+
+Resending a dead letter must not repeat results. So it is one of three kinds: the topology proves that its whole record
+is safe to resend, or it has `RESUME_HEADERS` with only the part that has failed, or it has `KEPT_HEADERS`.
 """
 
 from __future__ import annotations
@@ -59,19 +62,27 @@ class DeadLetters:
         self._reported: set[tuple[str, int, int]] = set()  # stored records that have a dead letter
 
     async def report_record(
-        self, source: Source, record: ConsumerRecord, error: Exception, *, is_kept: bool = False
+        self,
+        source: Source,
+        record: ConsumerRecord,
+        error: Exception,
+        *,
+        failed: Node | None = None,
+        is_kept: bool = False,
     ) -> None:
         """Skip a failed record that the task has read, or make a dead letter of it. Raises if the app must stop.
 
-        For a record of an internal topic, the dead letter has the producer's original if that can be found. `is_kept`
-        says that a join has stored the record all the same, so that sending it again could repeat results.
+        For a record of an internal topic, the dead letter has the producer's original if that can be found. `failed` is
+        the node whose result was left out; by default the source, so the record has had no result in this task.
+        `is_kept` says that a join has stored the record all the same, so that sending it again could repeat results.
         """
+        failed = failed or source.node
         origins = self._find_origins(source.node)
-        extra_headers = KEPT_HEADERS if is_kept else ()
+        resume_headers: Headers = ()
         original = await self._load_original(record, origins) if source.internal else None
         if original is not None:
-            if not is_kept and self._failures.may_repeat_effects(source):
-                extra_headers = self._build_resume_headers(source, record, origins)
+            if failed is source.node:
+                resume_headers = self._build_resume_headers(source, record, origins)
             record = original
         elif source.has_row_changes:  # a change of a group or a message of a foreign-key join: report its row
             value = _extract_row(source, record)
@@ -85,19 +96,37 @@ class DeadLetters:
             record = row_record
         elif source.internal:
             record = record._replace(headers=remove_marks(record.headers))
+        extra_headers = KEPT_HEADERS
+        if not is_kept:
+            extra_headers = self._choose_headers(record, [source, *origins], failed, resume_headers)
         self._handle(source.node.name, origins, record, error, extra_headers)
+
+    def _choose_headers(
+        self, record: ConsumerRecord, sources: Sequence[Source], failed: Node, resume_headers: Headers = ()
+    ) -> Headers:
+        """Return the headers that say how to resend a record of one of `sources`: none if it can be resent whole.
+
+        `failed` is the node that has dropped its result. `resume_headers` are empty if that cannot be sent alone.
+        """
+        origin = next(source for source in sources if source.topic == record.topic)
+        repetition = self._failures.find_repetition(origin, failed)
+        if repetition == "nothing":
+            return ()
+        if resume_headers:  # also better than a whole row, which would replace a newer one
+            return resume_headers
+        return () if repetition == "row" else KEPT_HEADERS
 
     def _build_resume_headers(self, source: Source, record: ConsumerRecord, origins: Sequence[Source]) -> Headers:
         """Return the headers for the dead letter of a record that has failed after an internal topic.
 
         With them, a resent dead letter goes straight to that internal topic, so the operations before the topic do not
-        process it twice. If that is not possible, return `KEPT_HEADERS`, which warn that resending can repeat results.
+        process it twice. If that is not possible, return no headers.
         """
         # A resent record gets the current time. That is wrong for windows if the time came from the original's value.
         needs_time = self._task.subtopology.reaches_windows(source) and any(origin.timestamp for origin in origins)
         # The copy of a table must get no row that the table does not get.
         if source.has_row_changes or source.is_table or needs_time or len(record.value or b"") > VALUE_BYTES_MAX:
-            return KEPT_HEADERS
+            return ()
         return list(zip(RESUME_HEADERS, (source.topic.encode(), record.key, record.value), strict=True))
 
     async def report_left_out(
@@ -117,7 +146,7 @@ class DeadLetters:
             elif cause is not None and (node.operation == "join" or not node.parents):  # blame the processed record
                 source, record = cause
                 is_stream_in_join = bool(node.parents) and not source.is_table
-                await self.report_record(source, record, error, is_kept=is_kept or is_stream_in_join)
+                await self.report_record(source, record, error, failed=node, is_kept=is_kept or is_stream_in_join)
             else:
                 self.report_result(node, key, value, error)
 
@@ -132,6 +161,9 @@ class DeadLetters:
         parent = node.parents[0] if side == 0 else node.parents[-1]
         origins = self._find_origins(parent)
         record = await self._search_record(origins, key, value)
+        extra_headers = KEPT_HEADERS
+        if record is not None and not is_kept:
+            extra_headers = self._choose_headers(record, origins, failed=node)
         # "raise" means to stop before the wrong record, but this one is committed already. So use the `on_failure` of
         # the join's other sources, if they continue. That includes a table that is only looked up.
         if any(origin.on_failure == "raise" for origin in origins):
@@ -141,7 +173,7 @@ class DeadLetters:
         if record is None:
             self.report_result(node, key, value, error, origins)
         else:
-            self._handle(node.name, origins, record, error, extra_headers=KEPT_HEADERS if is_kept else ())
+            self._handle(node.name, origins, record, error, extra_headers)
 
     def report_result(self, node: Node, key: Any, value: Any, error: Exception, origins: Sequence[Source] = ()) -> None:
         """Skip a failed value that no producer wrote, or make a dead letter of it. Raises if the app must stop.
@@ -173,12 +205,13 @@ class DeadLetters:
         """Let `Failures` decide about a record, count the outcome, and add any dead letter to the task's outputs.
 
         A record that stays in a table or join can fail again with each partner. It gets only one dead letter, and its
-        later failures count as skipped. `extra_headers` is `KEPT_HEADERS` for a record that may stay in a join.
+        later failures count as skipped. But each failed part needs its own, because only that part is resent.
         """
         dead_letter = self._failures.handle(origins, record, error, name)
         is_kept = extra_headers is KEPT_HEADERS
         stays_stored = any(origin.topic == record.topic and (origin.is_table or is_kept) for origin in origins)
-        if stays_stored:
+        is_part = bool(extra_headers) and not is_kept
+        if stays_stored and not is_part:
             if len(self._reported) >= REPORTED_MAX:
                 self._reported.clear()
             position = record.topic, record.partition, record.offset

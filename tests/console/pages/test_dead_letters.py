@@ -312,6 +312,7 @@ async def bury_for(connection: Connection, dead_topic: str, origin: str, resume_
 
 def test_each_page_names_the_topic_that_a_dead_letter_is_sent_to(site: Site) -> None:
     site.run(lambda connection: fill(connection, count=0))
+    site.run(lambda connection: connection.engine.topics.create("payroll", 1))
     site.run(lambda connection: bury_for(connection, "orders.dlq", "orders", resume_topic="payroll"))
     assert "returns to payroll" in TextBrowser(site, "/dead-letters/orders.dlq").text
     assert "Resend to payroll" in TextBrowser(site, "/dead-letters/orders.dlq/0/0").text
@@ -321,6 +322,7 @@ def test_each_page_names_the_topic_that_a_dead_letter_is_sent_to(site: Site) -> 
 def test_nothing_is_sent_to_a_topic_beyond_the_preview(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("redbroker.console.pages.dead_letters.RECENT_MAX", 1)
     site.run(lambda connection: fill(connection, count=0))
+    site.run(lambda connection: connection.engine.topics.create("payroll", 1))
     for origin in ("payroll", "orders"):
         site.run(lambda connection, origin=origin: bury_for(connection, "orders.dlq", origin))
     browser = TextBrowser(site, "/dead-letters/orders.dlq/resend")
