@@ -466,6 +466,10 @@ class TaskKeys(_StoreNames):
         """Return the key of the hash with the sliding windows of a store whose aggregate has become None."""
         return self.store(name) + b":emptied"
 
+    def absent(self, name: str) -> bytes:
+        """Return the key of the hash with the keys of which a partial copy knows that they have no row."""
+        return self.store(name) + b":absent"
+
     def replaced(self, name: str) -> bytes:
         """Return the key of the hash with the rows that a table has replaced lately."""
         return self.store(name) + b":replaced"

@@ -159,6 +159,12 @@ RULES = (
         "",
         "You add a join that needs a copy of a table with rows, and that copy does not exist. The other side of the"
         " join is a table with rows in another task.",
+        "The application continues with a partial copy, and logs a warning.",
+    ),
+    Rule(
+        "",
+        "You add a join that needs a partial copy. Its tables both have `history` or windows, or you insert it before a"
+        " `filter`, `group_by` or join of tables that leads to an existing store.",
         REFUSED,
     ),
     Rule(

@@ -178,6 +178,8 @@ def _adopt_stores(previous: Application, current: Application, warn: Callable[[s
     for old, new in pairs:  # `old` is None, or a node of the previous topology or of a still earlier one
         if is_copy(new):
             _check_copy(current.id, old, new, pairs)
+            if "is_partial" in new.arguments:
+                messages[new.name] = _describe_partial_copy(current.id, new)
             continue
         _check_change(current.id, old, new, unmatched)
         was_in_previous = old in previous_nodes
@@ -219,18 +221,31 @@ def _check_copy(
 
     `copy_of` names the stores and joins that make these rows. A stored copy has them, or `stored_layout.py` would not
     have chosen it. A new one has them if these stores are empty, or if it is for a `join` by foreign key that is new.
+    A partial copy fetches them.
     """
     origins = new.arguments["copy_of"]
+    fetches_rows = "is_partial" in new.arguments
     if old is None:
         names_with_state = {node.name for before, node in pairs if before is not None and before.has_state}
         join = new.arguments["join"]
         is_for_new_join = join is not None and join not in names_with_state
-        has_rows = is_for_new_join or names_with_state.isdisjoint(origins)
+        has_rows = is_for_new_join or fetches_rows or names_with_state.isdisjoint(origins)
     else:
-        has_rows = find_broken_rule(old, new) is None
+        is_complete = "is_partial" not in old.arguments
+        has_rows = (is_complete or fetches_rows) and find_broken_rule(old, new) is None
     if not has_rows:
         problem = f"a join needs a copy of {_join_names(map(repr, origins))}, which would not have the same rows"
         raise build_refusal(application_id, problem, "undo this, or ")
+
+
+def _describe_partial_copy(application_id: str, copy: StatefulNode) -> str:
+    """Return the warning for a copy that fetches the rows from before it was added."""
+    tables = _join_names(map(repr, copy.arguments["copy_of"]))
+    return (
+        f"The copy {copy.name!r} lacks the older rows of {tables}, and fetches each at its first use. With lag, that"
+        " row can be too new for a moment. If a process of the previous version changes it later, the copy keeps it"
+        f" until its next change. Fix: `redbroker streams reset {application_id}`."
+    )
 
 
 def _mark_outdated_copies(unused: list[StatefulNode], continued: list[StatefulNode]) -> list[StatefulNode]:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from redbroker.streams.continuation import match_topics
 from redbroker.streams.layout.cycles import Layout
 from redbroker.streams.stateful_nodes import is_copy, list_stateful_nodes, match_nodes
+from redbroker.streams.values.windowed_key import WindowedSerde
 
 if TYPE_CHECKING:
     from redbroker.streams.description import Application, Operation, StatefulNode
@@ -57,9 +58,13 @@ class _Comparison:
 
     def build_layout(self) -> Layout[Node]:
         """Return what the stored state fixes of the layout."""
-        taken_names = {node.name for node in (*self._old_nodes, *self._previous.unused)}
-        layout: Layout[Node] = Layout(taken_names=taken_names)
+        stored_nodes = [*self._old_nodes, *self._previous.unused]
+        layout: Layout[Node] = Layout(
+            partial={node.name for node in stored_nodes if node.arguments.get("is_partial")},
+            taken_names={node.name for node in stored_nodes},
+        )
         resumed_parts = set()
+        needs_old_rows = self._find_readers_of_old_rows()
         for child in self._topology.nodes:
             if len(child.parents) < 2 and not child.stores:
                 continue
@@ -68,6 +73,8 @@ class _Comparison:
                 layout.homes[child] = self._parts[old_child.name]
             for parent in child.parents:
                 for copy in self._list_stored_copies(parent, child, old_child):
+                    if copy.name in layout.partial and child in needs_old_rows and not self._reads(old_child, copy):
+                        continue
                     names = layout.copies.setdefault((parent, child, self._parts[copy.name]), [])
                     names.append(copy.name if copy.stores else copy.name.removesuffix("-source"))
                 for unused_copy in self._list_unused_copies(parent, child):
@@ -76,8 +83,47 @@ class _Comparison:
                     resumed_parts.add(part)
                 if self._would_lack_rows(parent, child):
                     layout.incomplete.add((parent, child))
+                    if child not in needs_old_rows and _can_be_fetched(parent):
+                        layout.fetchable.add((parent, child))
+        self._place_new_joins(layout)
         layout.homes |= self._find_homes_of_sources(resumed_parts)
         return layout
+
+    def _find_readers_of_old_rows(self) -> set[Node]:
+        """Return the nodes that need the true previous row with each change, because stored state depends on it.
+
+        A partial copy does not know that row at the first change of a key. New state has never got it.
+        """
+        sinks = self._topology._get_sinks_by_source()
+        feeding_state: set[Node] = set()
+        readers: set[Node] = set()
+        for node in reversed(self._topology.nodes):
+            if node.operation in ("table_lookup", "to_stream"):
+                continue
+            senders = [sinks[node]] if node in sinks else node.parents
+            if node in feeding_state or node.state_name in self._names_with_state:
+                feeding_state.update(senders)
+                if node in readers or node.operation not in ("table", "map"):
+                    readers.update(senders)
+                if node.operation == "answer" or node.add_own_copy is not None:
+                    readers.add(node)
+        return readers
+
+    def _reads(self, operation: Operation | None, copy: Operation) -> bool:
+        """Return whether an operation of the previous version gets the changes of a copy within its task."""
+        if operation is None:
+            return False
+        return operation is copy or any(self._reads(self._operations[name], copy) for name in operation.parents)
+
+    def _place_new_joins(self, layout: Layout[Node]) -> None:
+        """Give each new join of two tables with rows the home of the stores behind it, which cannot move."""
+        homes = {node: home for node, home in layout.homes.items() if node.stores}
+        for node in reversed(self._topology.nodes):
+            if node not in homes:
+                continue
+            homes = dict.fromkeys(node.parents, homes[node]) | homes
+            if len(node.parents) > 1 and all((parent, node) in layout.incomplete for parent in node.parents):
+                layout.homes.setdefault(node, homes[node])
 
     def _find_homes_of_sources(self, resumed_parts: set[str]) -> dict[Node, str]:
         """Return the stored subtopology of each source that has one.
@@ -154,6 +200,13 @@ class _Comparison:
         if child.add_own_copy is not None:
             return child.name in self._names_with_state
         return parent.is_table and any(node.state_name in self._names_with_state for node in parent.list_row_origins())
+
+
+def _can_be_fetched(table: Node) -> bool:
+    """Return whether a copy needs nothing of a table but the current row of each key: no history and no windows."""
+    formats = [node.format for node in table.list_row_origins() if node.format is not None]
+    has_windows = any(store.window or isinstance(store.key, WindowedSerde) for store in formats)
+    return not has_windows and table.get_underived().arguments.get("history") is None
 
 
 def _prepare_for_matching(application: Application) -> Application:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast, overload
 
 from redbroker.base.durations import Span
-from redbroker.streams.copied_rows import ReferringRows, make_copy_operator
+from redbroker.streams.copied_rows import ReferringRows, make_copy_operator, make_fetching_view
 from redbroker.streams.flow import App, Flow, K, MakeOperator, New, Result, V, add_source
 from redbroker.streams.functions import adapt_to_key, call_for_each_row, check_initial, warn_if_return_missing
 from redbroker.streams.joins import How, check_join_arguments
@@ -268,7 +268,13 @@ class Table(Flow[K, V]):
     def _choose_view(self, task: TaskContext) -> View:
         """Create the object with which an operator of a task looks up rows: in this table, or in the task's copy."""
         store = task.find_copy(self._node.name) if self._copies else None
-        return self._make_view(task) if store is None else self._copies[store].view(task)
+        if store is None:
+            return self._make_view(task)
+        copy = self._copies[store]
+        view = copy.view(task)
+        if "is_partial" in copy._node.arguments:
+            return make_fetching_view(task, copy._node, view, self, self._make_view)
+        return view
 
     def readable(self) -> Table[K, V]:
         """Return a table whose rows other operations can look up: this one, or a stored copy of it.

@@ -252,20 +252,6 @@ async def test_a_store_stays_in_its_task_when_a_join_before_it_does_not(valkey: 
             assert {key: total async for key, total in app.query(store or "reduce-1").items()} == totals
 
 
-async def test_a_join_of_two_tables_with_rows_in_different_tasks_is_refused(valkey: Server) -> None:
-    deployments = Deployments(valkey.url)
-    await deployments.deploy("F")
-    app = RedBroker(valkey.url, application_id="shop")
-    table = app.table("a")
-    joined = table.join(app.table("b").map(keep), pair, on=refer, name="F", store="F-rows")
-    app.stream("clicks").join(joined, pair, name="FF").to("seen-F")
-    joined.join(table, pair).to("pairs")
-    with pytest.raises(KafkaError, match=r"a copy of 'a', which would not have the same rows\. Fix: undo this, or"):
-        async with app:
-            pass
-    await deployments.deploy("F")
-
-
 def draw_change(generator: random.Random, version: str) -> str:
     """Return the version with one more statement, one less, or the same ones, in any order."""
     letters = set(version)

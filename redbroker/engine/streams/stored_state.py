@@ -52,7 +52,7 @@ async def measure_store(storage: Storage, keys: TaskKeys, store: str, stores: Co
         measure(storage, "ZCARD", [keys.clock_timers(store)]),
         measure(storage, "HLEN", [keys.replaced(store)]),
         measure(storage, "ZCARD", [keys.replaced_timers(store)]),
-        measure(storage, "HLEN", [keys.emptied(store)]),
+        measure(storage, "HLEN", [keys.emptied(store), keys.absent(store)]),
     )
     window_keys = await _sample_window_keys(storage, keys, store, timer_count=timers.entries)
     windows = await measure(storage, "HLEN", window_keys, among=timers.entries)

@@ -40,12 +40,15 @@ def add_copies(topology: Graph, connections: Sequence[tuple[Node, Node]], layout
             _replace_parent(child, parent, copy)
     for original, readers in sharing.items():
         assert original.add_copy is not None
-        copy = original.add_copy(_choose_name(topology, readers, layout, home))
+        name = _choose_name(topology, readers, layout, home)
+        copy = original.add_copy(name)
         copy.original = original
         if home:  # the copy may be all that a store is connected with
             layout.homes[_find_source(copy)] = home
         if original.is_table:
             copy.arguments |= {"copy_of": _list_origin_names(original), "join": None}
+        if _is_partial(name, readers, layout, home):
+            copy.arguments["is_partial"] = True
         copies = {original: copy}
         for parent, child in readers:
             _replace_parent(child, parent, _derive(topology, parent, copies))
@@ -63,6 +66,18 @@ def _choose_name(topology: Graph, connections: list[tuple[Node, Node]], layout: 
     taken_names = current_names | layout.taken_names
     names = (f"{prefix}-copy" if number == 1 else f"{prefix}-copy-{number}" for number in count(1))
     return next(name for name in names if name not in taken_names)
+
+
+def _is_partial(name: str, connections: list[tuple[Node, Node]], layout: Layout[Node], home: str) -> bool:
+    """Return whether a copy lacks rows, and may fetch them for all these connections.
+
+    If it lacks rows and one of them does not allow that, `continuation.py` refuses the start.
+    """
+    incomplete = layout.incomplete.intersection(connections)
+    is_stored = name in layout.taken_names
+    lacks_rows = name in layout.partial if is_stored else bool(incomplete)
+    others = incomplete - layout.fetchable
+    return lacks_rows and all(name in layout.copies.get((parent, child, home), []) for parent, child in others)
 
 
 def _find_source(copy: Node) -> Node:

@@ -70,12 +70,16 @@ class Layout(Generic[N]):
     homes         the name of the stored group of each source, join and store that has one
     copies        by parent, child and the name of a stored group: the stored copies of the parent in that group
     incomplete    the connections (parent, child) in which a new copy would lack rows
+    fetchable     those of them in which a new copy can fetch these rows from its table. It is then a partial copy
+    partial       the names of the stored copies that are partial
     taken_names   the names that a new copy must not get
     """
 
     homes: dict[N, str] = field(default_factory=dict)
     copies: dict[tuple[N, N, str], list[str]] = field(default_factory=dict)
     incomplete: set[tuple[N, N]] = field(default_factory=set)
+    fetchable: set[tuple[N, N]] = field(default_factory=set)
+    partial: set[str] = field(default_factory=set)
     taken_names: set[str] = field(default_factory=set)
 
     def list_shared_sources(self) -> list[list[N]]:
@@ -85,6 +89,12 @@ class Layout(Generic[N]):
             if not node.parents:
                 sources.setdefault(home, []).append(node)
         return list(sources.values())
+
+    def rate_new_copy(self, parent: N, child: N) -> int:
+        """Return 2 if a new copy of `parent` has all that `child` needs, 1 if it can fetch the rest, or else 0."""
+        if (parent, child) not in self.incomplete:
+            return 2
+        return 1 if (parent, child) in self.fetchable else 0
 
     def find_home(self, group: frozenset[N]) -> str:
         """Return the name of the stored group that has read the topics of a group, or "" if these are new."""
@@ -163,11 +173,13 @@ def _choose_cut_parents(node: N, groups: Groups[N], layout: Layout[N], *, is_cyc
     """Return the parents whose records a node gets through a copy. At least one parent remains.
 
     A stored copy stays. Where a new one would lack rows, the cycle is left as it is. Two stored groups cannot merge, so
-    between them the other parent is cut. If its copy would lack rows too, `continuation.py` refuses the start.
+    between them the parent with the better copy is cut: a complete one, or else one that fetches the rows it lacks.
+    If neither is possible, `continuation.py` refuses the start.
     """
     parents = list(dict.fromkeys(node.parents))
     for parent, other in permutations(parents, 2):
-        if _is_out_of_reach(parent, other, node, groups, layout) and (other, node) not in layout.incomplete:
+        has_better_copy = layout.rate_new_copy(other, node) > layout.rate_new_copy(parent, node)
+        if has_better_copy and _is_out_of_reach(parent, other, node, groups, layout):
             return [other]
     cut_parents: list[N] = []
     for parent in parents:
@@ -184,6 +196,11 @@ def _choose_cut_parents(node: N, groups: Groups[N], layout: Layout[N], *, is_cyc
         was_cut = cannot_merge and layout.homes.get(node) in other_homes
         if has_stored_copy or was_cut or (wants_copy and not groups.find_downstream(parent).isdisjoint(others)):
             cut_parents.append(parent)
+    homes = {layout.find_home(groups.get(parent)) for parent in parents} - {""}
+    if not cut_parents and len(homes) > 1:  # two stored groups, of which neither sends to the other
+        first, second = parents
+        stays_with_second = layout.homes.get(node) == layout.find_home(groups.get(second))
+        return [first] if stays_with_second else [second]
     return cut_parents
 
 

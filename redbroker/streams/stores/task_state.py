@@ -81,6 +81,11 @@ class TaskState:
         key = self._keys.emptied(name)
         return EmptiedWindows(self._get_or_create(Store, key, lambda: Store(self._reads, key, is_new=self._is_new)))
 
+    def get_absent_keys(self, name: str) -> Store:
+        """Return the keys of which a partial copy knows that they have no row."""
+        key = self._keys.absent(name)
+        return self._get_or_create(Store, key, lambda: Store(self._reads, key, is_new=self._is_new))
+
     def get_references(self, name: str) -> References:
         """Return the store of a foreign-key join that knows which rows refer to each foreign key."""
         get_redis_key = partial(self._keys.references, name)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from copy import copy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from redbroker.engine.keys import TaskKeys
 from redbroker.streams.batch_size import BatchSize
+from redbroker.streams.stores.task_state import TaskState
 from redbroker.streams.tasks.dead_letters import DeadLetters
 
 if TYPE_CHECKING:
@@ -15,7 +18,6 @@ if TYPE_CHECKING:
     from redbroker.streams.failures import Failures
     from redbroker.streams.nodes import Subtopology
     from redbroker.streams.outputs.outputs import Outputs
-    from redbroker.streams.stores.task_state import TaskState
     from redbroker.streams.stream_time import StreamTime
     from redbroker.streams.tasks.inputs import Inputs
     from redbroker.streams.tasks.left_out import LeftOut
@@ -57,6 +59,18 @@ class OperatorContext:
             if node.stores and node.original is not None and node.original.name == table:
                 return node.stores[0]
         return None
+
+    def open_other_task(self, subtopology: Subtopology) -> OperatorContext:
+        """Return a context whose views read what the task of this partition in another subtopology has committed.
+
+        Its stores remember what they have read, so use it for one read only. They are part of no commit.
+        """
+        prefix = self.engine.settings.key_prefix
+        keys = TaskKeys(prefix, self.application_id, subtopology.name, self.partition, subtopology.stored_as)
+        other = copy(self)
+        other.subtopology = subtopology
+        other.state = TaskState(self.reads, keys, {}, self.time, is_new=False)
+        return other
 
     def report_failed_timer(self, store: str, key: Any, state: Any, error: Exception) -> None:
         """Skip a failed timer or make a dead letter of it, as the sources say. Raises if the app must stop."""
