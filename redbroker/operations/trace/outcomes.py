@@ -44,7 +44,8 @@ MAYBE_HANDLED_AGAIN = (
 KEPT_WARNING = "Results can come twice if it is resent: its record may have other results, or still wait in a join."
 STREAM_WARNING = (
     "Windows and joins of a stream application count a resent record at the time of the resend. With timestamp=, it"
-    " keeps its time, but is late if its window has closed."
+    " keeps its time, but is late if its window has closed. A resent row of a table replaces the current row, also a"
+    " newer one."
 )
 UNKNOWN_AFTER_RESEND = (
     "The outcome of the resend is not known. If it has failed again, `redbroker dlq list` shows a new dead letter."

@@ -24,6 +24,7 @@ from redbroker.engine.log.log import Read
 from redbroker.streams.context import TaskContext
 from redbroker.streams.failures import Failures
 from redbroker.streams.marks import MARKS, ORIGIN, remove_marks
+from redbroker.streams.operators.table_aggregate import Change
 from redbroker.streams.values.any_value import decode_value
 from redbroker.streams.values.windowed_key import WindowedKey
 from redbroker.wire.records import iter_records, read_header
@@ -44,6 +45,10 @@ ANY_VALUE = object()
 KEPT_HEADERS: Headers = [
     (KEPT_HEADER, b"it may have other results, or still wait in a join, so results could come twice")
 ]
+STAYS_IN_GROUP = (
+    "The row stays in the total of its old group, also after a resend. Fix: correct the function, and reset the"
+    " application."
+)
 
 
 class DeadLetterContext(TaskContext, Protocol):
@@ -77,6 +82,8 @@ class DeadLetters:
         `is_kept` says that a join has stored the record all the same, so that sending it again could repeat results.
         """
         failed = failed or source.node
+        if failed is source.node and _is_removal(source, record):
+            error.add_note(STAYS_IN_GROUP)
         origins = self._find_origins(source.node)
         resume_headers: Headers = ()
         original = await self._load_original(record, origins) if source.internal else None
@@ -321,6 +328,16 @@ def add_origin_marks(runs: Sequence[Run], order: Sequence[Input], batch: Records
             origin = f"{record.topic}/{record.partition}/{record.offset}/{record.timestamp_ms}"
             header_column.append((*headers, (ORIGIN, origin.encode())))
     return batch._replace(headers=header_column)
+
+
+def _is_removal(source: Source, record: ConsumerRecord) -> bool:
+    """Return whether a record of an internal topic says that a row of a grouped table leaves its group."""
+    if not source.has_row_changes:
+        return False
+    with suppress(Exception):  # the failure may be that it cannot be decoded
+        change = source.value.decode(record.value)
+        return isinstance(change, Change) and change.new is None
+    return False
 
 
 def _extract_row(source: Source, record: ConsumerRecord) -> Any:

@@ -121,6 +121,17 @@ async def test_a_row_is_subtracted_although_the_total_then_fails(app: RedBroker)
         ]
 
 
+async def test_a_row_that_cannot_leave_its_group_says_that_a_resend_does_not_help(app: RedBroker) -> None:
+    rows = app.table("orders", partitions=1, dlq="dead").group_by(lambda row: row["city"])
+    rows.aggregate(int, lambda row, total: total + row["cents"], lambda row, total: total - row["missing"])
+    async with app.test() as t:
+        await t.send("orders", {"city": "R", "cents": 2}, key="moves")
+        await t.send("orders", {"city": "P", "cents": 2}, key="moves")
+        await t.send("orders", {"city": "O"}, key="cannot be added")
+        is_warned = {letter.key: "stays in the total" in str(letter.headers) for letter in await t.records("dead")}
+        assert is_warned == {b"moves": True, b"cannot be added": False}
+
+
 def merge_rows(order: Any, city: Any) -> Any:
     """Pass a bad row on, so that it fails in a later operation."""
     return {**order, **city}
