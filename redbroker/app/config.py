@@ -63,6 +63,12 @@ class StreamsConfig(ClientConfig):
         description="A record of a stream fails if its timestamp is further in the future. It would make all later"
         " records late.",
     )
+    strict_order: bool = Field(
+        False,
+        description="A partition without records follows the time of the others, so that its delayed results reach"
+        " `process`, `to_table`, `ttl` and joined tables in order. Records of a producer that is behind can then be"
+        " late.",
+    )
 
 
 class AppConfig(ProducerConfig, ConsumerConfig, StreamsConfig, ServiceConfig):

@@ -297,3 +297,6 @@ class AppSettings(ConnectionSettings, Sending, Reading, Naming, total=False):
     """Memory for state that this process has read or changed. All its stores share it. Redis has the state, too."""
     timestamp_after_max_ms: int | Span
     """A record of a stream fails if its timestamp is further in the future. It would make all later records late."""
+    strict_order: bool
+    """A partition without records follows the time of the others, so that its delayed results reach `process`,
+    `to_table`, `ttl` and joined tables in order. Records of a producer that is behind can then be late."""

@@ -36,10 +36,11 @@ class Counts:
     It follows the protocol `State`: counts are accepted or rolled back with their batch. So a batch that fails and is
     processed again counts only once. The events are:
 
-    records   the operation has processed a record
-    late      a record was too late for one of its windows
-    skipped   a record has no key, or no value, or it cannot be processed
-    dead      a record cannot be processed, and is a dead letter now
+    records        the operation has processed a record
+    late           a record was too late for one of its windows
+    out_of_order   a record was processed after later ones, and that can have changed a result
+    skipped        a record has no key, or no value, or it cannot be processed
+    dead           a record cannot be processed, and is a dead letter now
     """
 
     def __init__(self, total: Counter[tuple[str, str]] | None = None) -> None:

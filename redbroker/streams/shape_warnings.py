@@ -13,14 +13,14 @@ from redbroker.streams.delays import list_senders
 from redbroker.streams.joined_windows import list_window_join_warnings
 from redbroker.streams.lookups import list_lookup_warnings
 from redbroker.streams.tasks.deadlines import find_deadlines
-from redbroker.streams.timing import Timing
+from redbroker.streams.timing import Timing, needs_time_order
 
 if TYPE_CHECKING:
     from redbroker.streams.nodes import Node
     from redbroker.streams.topology import Topology
 
 
-def list_shape_warnings(topology: Topology, application_id: str) -> list[str]:
+def list_shape_warnings(topology: Topology, application_id: str, *, strict_order: bool = False) -> list[str]:
     """Return a warning, with its fix, for each part of a topology whose results can differ from those of SQL."""
     topology.subtopologies()  # this adds the copies, and sets the delays of internal topics
     warnings = _list_cycle_warnings(topology, application_id)
@@ -29,6 +29,8 @@ def list_shape_warnings(topology: Topology, application_id: str) -> list[str]:
     warnings += list_order_warnings(topology)
     warnings += list_window_join_warnings(topology.nodes)
     warnings += _list_quiet_expiry_warnings(topology)
+    if not strict_order:
+        warnings += _list_late_expiry_warnings(topology)
     return warnings
 
 
@@ -62,9 +64,10 @@ def _list_quiet_expiry_warnings(topology: Topology) -> list[str]:
 
     Such a partition does not follow the time of the others: if its producer is only behind, it would lose rows that
     its next records need. It does follow if the groups have a deadline, or if it waits for tasks upstream.
+    Groups that have a deadline only with `strict_order` get the warning of `_list_late_expiry_warnings`.
     """
     subtopologies = topology.subtopologies()
-    deadlines = find_deadlines(Timing(subtopologies))
+    deadlines = find_deadlines(Timing(subtopologies), strict_order=True)
     partition_counts = {part.name: part.partitions for part in topology.stored.parts}
     warnings = []
     for subtopology in subtopologies:
@@ -78,6 +81,37 @@ def _list_quiet_expiry_warnings(topology: Topology) -> list[str]:
             if deadlines[topic].compute_ms(0) == math.inf
         ]
     return warnings
+
+
+def _list_late_expiry_warnings(topology: Topology) -> list[str]:
+    """Return a warning for each internal topic whose expiries are in time only with `strict_order`.
+
+    No task can count these: while a partition is quiet, it sends nothing that could be out of order.
+    """
+    timing = Timing(topology.subtopologies())
+    partition_counts = {part.name: part.partitions for part in topology.stored.parts}
+    warnings = []
+    for topic, deadlines in find_deadlines(timing, strict_order=True).items():
+        sender = timing.sender_by_topic[topic]
+        needs_order = deadlines.compute_ms(0) == 0
+        has_one_time = partition_counts.get(sender.name) == 1 or any(source.is_awaited for source in sender.sources)
+        others = deadlines.leaders.difference(timing.get_upstream(sender))
+        meets_other_topic = any(not source.internal for other in others for source in other.sources)
+        if needs_order and (meets_other_topic or not has_one_time) and topic in _list_expiry_topics(sender.nodes):
+            warnings.append(
+                f"{topic} has changes of rows with a ttl, which expire by the time of their own partition. While that"
+                " gets no records, later operations still see its expired rows. Fix: RedBroker(…, strict_order=True)"
+            )
+    return warnings
+
+
+def _list_expiry_topics(nodes: Iterable[Node]) -> list[str | None]:
+    """Return the topics to which these nodes of one task send something when a `ttl` has passed."""
+    expiring: set[Node] = set()
+    for node in nodes:
+        if node.arguments.get("ttl") or not expiring.isdisjoint(node.causing_parents):
+            expiring.add(node)
+    return [node.topic for node in expiring if node.operation == "sink"]
 
 
 def _list_expiring_group_topics(nodes: Iterable[Node]) -> list[str]:
@@ -121,20 +155,10 @@ def _find_unordered_state(nodes: Iterable[Node], sinks: Mapping[Node, Node]) -> 
         is_input_mixed = not mixed.isdisjoint(senders)
         if is_input_delayed or (node.delay is not None and node not in sinks):
             delayed.add(node)
-        if is_input_mixed and _depends_on_order(node):
+        if is_input_mixed and needs_time_order(node):
             affected.append(node)
         elif node.arguments.get("final"):  # windows close in the order of time, whatever that of their records is
             continue
         elif is_input_mixed or (is_stream_join and node in delayed) or (node.operation == "merge" and is_input_delayed):
             mixed.add(node)
     return affected
-
-
-def _depends_on_order(node: Node) -> bool:
-    """Return whether the results of an operation are wrong if its records are not in the order of time."""
-    if node.operation == "process" or node.arguments.get("ttl"):
-        return True
-    if node.operation != "table":
-        return False
-    # A copy of a table, or the store of a join, repeats the changes of each row in their order, whatever their times.
-    return node.original is None and not node.parents[0].is_table

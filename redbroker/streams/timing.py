@@ -128,3 +128,13 @@ def list_ordered(subtopology: Subtopology) -> list[Node]:
         if has_mixed_input or node.operation == "merge":
             mixing.add(node)
     return ordered
+
+
+def needs_time_order(node: Node) -> bool:
+    """Return whether the results of an operation are wrong if its records are not in the order of time."""
+    if node.operation == "process" or node.arguments.get("ttl"):
+        return True
+    if node.operation != "table":
+        return False
+    # A copy of a table, or the store of a join, repeats the changes of each row in their order, whatever their times.
+    return node.original is None and not node.parents[0].is_table

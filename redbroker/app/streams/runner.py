@@ -116,11 +116,13 @@ class StreamRunner(Runner, RebalanceListener):
         otel_api = load_opentelemetry()
         self._spans = None if otel_api is None else StreamSpans(otel_api, application_id)
         self.failures = StreamFailures(topology, application_id, clock, config.timestamp_after_max_ms)
-        for warning in list_shape_warnings(topology, application_id):
+        for warning in list_shape_warnings(topology, application_id, strict_order=config.strict_order):
             log.warning("%s", warning)
         self._engine = require_redis(connection.engine)
         in_flight_ms = 0 if isinstance(clock, ManualClock) else LIVE_MS  # the clock of a test stands still meanwhile
-        self._upstream = Upstream(self._engine, application_id, subtopologies, clock.now_ms, in_flight_ms)
+        self._upstream = Upstream(
+            self._engine, application_id, subtopologies, clock.now_ms, in_flight_ms, strict_order=config.strict_order
+        )
         self.consumer = Consumer(
             storage=connection,
             group_id=application_id,
@@ -178,7 +180,8 @@ class StreamRunner(Runner, RebalanceListener):
         for subtopology in set(self._subtopologies.values()):
             for node in subtopology.nodes:
                 operations[node.name] = {
-                    event: self._counts[node.name, event] for event in ("records", "late", "skipped", "dead")
+                    event: self._counts[node.name, event]
+                    for event in ("records", "late", "out_of_order", "skipped", "dead")
                 }
         return {
             "application": self.application_id,
@@ -454,6 +457,7 @@ class StreamRunner(Runner, RebalanceListener):
                 cache=self._cache,
                 turns=self._turns,
                 spans=self._spans,
+                overtakable=self._upstream.overtakable,
             )
             try:
                 await self._recreate_missing_topics()

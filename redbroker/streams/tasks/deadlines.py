@@ -5,7 +5,8 @@ result's *deadline*: the stream time of the readers from which on the result its
 
     windows                      the first window of the result closes
     a join of streams            its `grace` is over
-    what depends on the order    at once: nothing says what a later record would change
+    what depends on the order    with `strict_order` at once. Otherwise never: it takes the result out of order, and
+                                 counts that (`order_check.py`)
     a lookup                     never: the table keeps the rows that it replaces (`stores/horizon.py`)
 """
 
@@ -18,7 +19,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.streams.timing import Timing, list_ordered
+from redbroker.streams.timing import Timing, list_ordered, needs_time_order
 from redbroker.streams.windows import TimeWindows, parse_time_windows
 
 if TYPE_CHECKING:
@@ -31,17 +32,24 @@ class Deadlines:
     leaders   the subtopologies whose records move the time of an operation with a deadline behind the topic
     """
 
-    def __init__(self, timing: Timing, source: Node) -> None:
+    def __init__(self, timing: Timing, source: Node, *, strict_order: bool) -> None:
         children = _find_children(timing)
         ordered = {node for subtopology in timing.subtopologies for node in list_ordered(subtopology)}
+
+        def find_rule(node: Node, reached: Collection[Node]) -> Callable[[int], int] | None:
+            is_table_of_lookup = node.operation == "table_lookup" and node.parents[1] in reached
+            if node in ordered or is_table_of_lookup:
+                return (lambda time_ms: time_ms) if strict_order else None
+            return _find_grace_rule(node)
+
         reached = _list_reached(source, children, is_last=lambda node: False)
         self.leaders: set[Subtopology] = set()
         for reader in timing.subtopologies:
-            if any(node in reached and _find_rule(node, reached, ordered) for node in reader.nodes):
+            if any(node in reached and find_rule(node, reached) for node in reader.nodes):
                 self.leaders.update(timing.get_upstream(reader))
         # What is in time for a final window is in time behind it, because those operations wait for the window.
-        direct = _list_reached(source, children, is_last=lambda node: bool(node.arguments.get("final")))
-        self._rules = [rule for node in direct if (rule := _find_rule(node, direct, ordered))]
+        direct = _list_reached(source, children, is_last=_is_final)
+        self._rules = [rule for node in direct if (rule := find_rule(node, direct))]
 
     def compute_ms(self, time_ms: int) -> float:
         """Return the deadline of a result with this time; infinite if it has none."""
@@ -53,10 +61,27 @@ class Deadlines:
         return first_ms + overdue_count - 1
 
 
-def find_deadlines(timing: Timing) -> dict[str, Deadlines]:
+def find_deadlines(timing: Timing, *, strict_order: bool = False) -> dict[str, Deadlines]:
     """Return the deadlines of each internal topic."""
     sources = [source for subtopology in timing.subtopologies for source in subtopology.sources if source.internal]
-    return {source.topic: Deadlines(timing, source.node) for source in sources}
+    return {source.topic: Deadlines(timing, source.node, strict_order=strict_order) for source in sources}
+
+
+def find_overtakable(timing: Timing) -> set[Node]:
+    """Return the operations that depend on the order, and get held results through an internal topic."""
+    children = _find_children(timing)
+    behind_topic: set[Node] = set()
+    for sender in timing.subtopologies:
+        holders = [node for node in sender.nodes if (node.delay and node.stores) or node.arguments.get("ttl")]
+        for holder in holders:
+            for node in _list_reached(holder, children, is_last=lambda node: False):
+                if node.operation == "source":
+                    behind_topic.update(_list_reached(node, children, is_last=_is_final))
+    return set(filter(needs_time_order, behind_topic))
+
+
+def _is_final(node: Node) -> bool:
+    return bool(node.arguments.get("final"))
 
 
 def _find_children(timing: Timing) -> Mapping[Node, list[Node]]:
@@ -90,11 +115,8 @@ def _find_close_ms(windows: TimeWindows, time_ms: int) -> int:
     return windows.end_ms(starts[0]) + windows.grace_ms
 
 
-def _find_rule(node: Node, reached: Collection[Node], ordered: Collection[Node]) -> Callable[[int], int] | None:
-    """Return a function that gives the deadline of a record at a node, by its time. None if there is no deadline."""
-    is_table_of_lookup = node.operation == "table_lookup" and node.parents[1] in reached
-    if node in ordered or is_table_of_lookup:
-        return lambda time_ms: time_ms
+def _find_grace_rule(node: Node) -> Callable[[int], int] | None:
+    """Return a function that gives the deadline of a record at a node, by its time. None if it has no `grace`."""
     grace_ms = node.arguments.get("grace")
     if grace_ms is None:
         return None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
@@ -15,6 +15,7 @@ from redbroker.streams.operators.sink import Sink
 from redbroker.streams.tasks.diamonds import connect_diamonds
 from redbroker.streams.tasks.held_results import HeldResults
 from redbroker.streams.tasks.mixed import MixedBatches
+from redbroker.streams.tasks.order_check import OrderCheck
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
@@ -40,10 +41,13 @@ class Pipeline:
                   it
     """
 
-    def __init__(self, subtopology: Subtopology, task: TaskContext) -> None:
-        """Create and connect the operators, and work out how far the records of each can be behind the stream time."""
+    def __init__(self, subtopology: Subtopology, task: TaskContext, overtakable: Collection[Node]) -> None:
+        """Create and connect the operators, and work out how far the records of each can be behind the stream time.
+
+        The operations in `overtakable` count the records that they get out of order.
+        """
         self._task = task
-        operators = _create_operators(subtopology, task)
+        operators = _create_operators(subtopology, task, overtakable)
         self._delays: dict[Operator, int] = {}  # how far the input of each can be behind the stream time, in ms
         self.sink_delays: dict[str, int] = {}
         self._set_delays(operators)
@@ -120,7 +124,9 @@ class Pipeline:
         return False
 
 
-def _create_operators(subtopology: Subtopology, task: TaskContext) -> dict[Node, Operator]:
+def _create_operators(
+    subtopology: Subtopology, task: TaskContext, overtakable: Collection[Node]
+) -> dict[Node, Operator]:
     """Create the operator of each node, and connect it to its parents. In the result, parents come first."""
     operators: dict[Node, Operator] = {}
     children: dict[Node, list[Node]] = {node: [] for node in subtopology.nodes}
@@ -128,6 +134,8 @@ def _create_operators(subtopology: Subtopology, task: TaskContext) -> dict[Node,
         operator = node.make(task)
         if node.operation == "source" and node.delay is not None:
             operator = Transform(partial(_set_back_stream_time, node.delay.max_ms))
+        if node in overtakable:  # the method is replaced, because mixed batches call it without the parent
+            operator.process = OrderCheck(task, node, operator.process).process  # type: ignore[method-assign]
         operators[node] = operator
         # A port is the name of the operator's method that receives the records of one parent.
         for parent, port in zip(node.parents, node.ports, strict=False):

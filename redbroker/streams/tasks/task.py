@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.engine import Engine
     from redbroker.streams.context import Clock
-    from redbroker.streams.nodes import Source, Subtopology
+    from redbroker.streams.nodes import Node, Source, Subtopology
     from redbroker.streams.stores.state import State
 
 
@@ -75,6 +75,7 @@ class Task:
         cache: CacheLimit | None = None,
         turns: Turns | None = None,
         spans: Spans | None = None,
+        overtakable: Collection[Node] = (),
     ) -> None:
         self._engine = engine
         self._application_id = application_id
@@ -86,6 +87,7 @@ class Task:
         self._cache = cache or CacheLimit()
         self._turns = turns or Turns()
         self._spans = spans
+        self._overtakable = overtakable
         self.keys = TaskKeys(
             engine.settings.key_prefix, application_id, subtopology.name, partition, subtopology.stored_as
         )
@@ -181,7 +183,7 @@ class Task:
         fields = await self.commits.take(owner, self._engine.producer_ids.new_transactional())
         context = await self._create_context(fields)
         self.context = context
-        pipeline = Pipeline(self.subtopology, context)
+        pipeline = Pipeline(self.subtopology, context, self._overtakable)
         self._pipeline = pipeline
         self._cached_store_count = sum(len(node.stores) for node in self.subtopology.nodes)
         self._cache.store_count += self._cached_store_count

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.engine.keys import TaskKeys
 from redbroker.streams.stream_time import Limit, StreamTime, read_cause
-from redbroker.streams.tasks.deadlines import find_deadlines
+from redbroker.streams.tasks.deadlines import find_deadlines, find_overtakable
 from redbroker.streams.tasks.inputs import LIVE_MS
 from redbroker.streams.tasks.log_ends import get_topic, load_end_offsets
 from redbroker.streams.tasks.senders import (
@@ -46,6 +46,8 @@ class Upstream:
 
     `in_flight_ms` is how long a live record may need from its producer to its topic. A task that follows the shared
     time stays so far behind the clock, so that such records are not late.
+
+    overtakable   the operations that can get held results out of order, because the senders do not follow for them
     """
 
     def __init__(
@@ -55,13 +57,16 @@ class Upstream:
         subtopologies: Sequence[Subtopology],
         clock: Callable[[], int],
         in_flight_ms: int = LIVE_MS,
+        *,
+        strict_order: bool = False,
     ) -> None:
         self._engine = engine
         self._application_id = application_id
         self._clock = clock
         self._in_flight_ms = in_flight_ms
         self._timing = Timing(subtopologies)
-        self._deadlines = find_deadlines(self._timing)
+        self._deadlines = find_deadlines(self._timing, strict_order=strict_order)
+        self.overtakable = set() if strict_order else find_overtakable(self._timing)
         self._awaited_topics: set[str] = set()  # internal topics whose readers wait for the slowest sender
         for subtopology in subtopologies:
             self._awaited_topics |= {source.topic for source in subtopology.sources if source.is_awaited}

@@ -93,9 +93,12 @@ def compute_rows(records: list[Sent], topic: str, time_ms: int) -> Rows:
     return {sent.key: sent.value for sent in records if sent.topic == topic and first_ms < sent.time_ms <= time_ms}
 
 
+@pytest.mark.parametrize("strict_order", [False, True])
 @pytest.mark.parametrize(("backlog_size", "partitions"), [(1, 2), (15, 2), (40, 1), (40, 3)])
 @pytest.mark.parametrize("name", SHAPES)
-async def test_a_stream_sees_the_rows_that_have_not_expired(name: str, backlog_size: int, partitions: int) -> None:
+async def test_a_stream_sees_the_rows_that_have_not_expired(
+    name: str, backlog_size: int, partitions: int, strict_order: bool
+) -> None:
     shape = SHAPES[name]
     records = draw_records(Random(f"{name} {backlog_size} {partitions}"))
     expected = {}
@@ -104,7 +107,7 @@ async def test_a_stream_sees_the_rows_that_have_not_expired(name: str, backlog_s
             left = compute_rows(records, "left", ask.time_ms)
             right = compute_rows(records, "right", ask.time_ms)
             expected[ask.value] = f"{ask.value} {shape.find_row(ask.key, left, right)}"
-    app = RedBroker(application_id="test")
+    app = RedBroker(application_id="test", strict_order=strict_order)
     table = shape.declare(app, partitions)
     app.stream("asks", partitions=partitions).join(table, lambda ask, row: f"{ask} {row}", how="left").to("out")
     with collect_warnings() as warnings:
@@ -116,6 +119,10 @@ async def test_a_stream_sees_the_rows_that_have_not_expired(name: str, backlog_s
                 async with t.backlog():
                     await send_all(t, records[first : first + backlog_size])
             results = [record.value.decode() for record in await t.records("out")]
+    has_internal_topic = name.startswith("group") or name == "foreign key"
+    if has_internal_topic and not strict_order:
+        assert "strict_order=True" in warnings[0]
+        return
     assert sorted(results) == sorted(expected.values())
     assert warnings == []
 

@@ -6,6 +6,9 @@
 
 It exits with 1 if a result is wrong. `--shrink` prints the smallest such program as a file that you can run. A
 program is excused if it differs only in results of which its app has warned at the start.
+
+A program for which `strict_order` matters runs with it. In `app.test()` it also runs without it: then each result is
+right, or the app has warned that its records were out of order.
 """
 
 from __future__ import annotations
@@ -15,9 +18,11 @@ import logging
 import os
 import sys
 from collections.abc import Iterator
+from dataclasses import replace
 from itertools import islice
 
 from tests.streams.results.drawing import FEATURES, SHAPES, Limits, draw_program
+from tests.streams.results.memory import is_changed_by_strict_order
 from tests.streams.results.model import evaluate
 from tests.streams.results.modes import MODES, is_repeatable, run_programs, write_reproduction
 from tests.streams.results.program import Program
@@ -77,11 +82,19 @@ def draw_programs(arguments: argparse.Namespace) -> Iterator[Program]:
             yield program
 
 
+def set_strict_order(program: Program) -> Program:
+    return replace(program, settings={**program.settings, "strict_order": True})
+
+
 def check_programs(programs: list[Program], arguments: argparse.Namespace) -> dict[int, str]:
     """Run each program in each mode until it fails, and print how. Return `right`, `excused` or `wrong` by seed."""
     outcomes = {program.seed: "right" for program in programs}
-    for mode in arguments.modes:
-        remaining = [program for program in programs if outcomes[program.seed] != "wrong"]
+    affected = list(filter(is_changed_by_strict_order, programs))
+    strict_programs = [set_strict_order(program) if program in affected else program for program in programs]
+    runs = [(mode, strict_programs) for mode in arguments.modes]
+    runs += [(mode, affected) for mode in arguments.modes if mode in FEEDS]
+    for mode, mode_programs in runs:
+        remaining = [program for program in mode_programs if outcomes[program.seed] != "wrong"]
         if not remaining:
             break
         for program in remaining if arguments.show else ():
@@ -90,14 +103,18 @@ def check_programs(programs: list[Program], arguments: argparse.Namespace) -> di
             if verdict.wrong:
                 outcomes[program.seed] = "wrong"
                 report_failure(program, mode, verdict, shrinks=arguments.shrink)
-            elif verdict.excused:
+            elif verdict.excused and mode_programs is strict_programs:
                 outcomes[program.seed] = "excused"
     return outcomes
 
 
 def report_failure(program: Program, mode: str, verdict: Verdict, *, shrinks: bool) -> None:
     """Print what is wrong. With `shrinks`, also print the smallest program that fails."""
-    print(f"# seed {program.seed}, {mode}: {' '.join(list_shapes(program))}", *verdict.wrong, sep="\n#   ")
+    print(
+        f"# seed {program.seed}, {mode}, {program.settings}: {' '.join(list_shapes(program))}",
+        *verdict.wrong,
+        sep="\n#   ",
+    )
     if not shrinks:
         return
     if is_repeatable(mode):

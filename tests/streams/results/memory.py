@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import random
+import re
 
 from redbroker import RedBroker
+from redbroker.streams.tasks.deadlines import find_deadlines
+from redbroker.streams.timing import Timing
 from tests.streams.results.program import Program
 from tests.streams.results.reading import START, START_MS, Reader, run_on_virtual_time
 from tests.streams.results.script import load_function, write_declarations, write_feed
 from tests.streams.results.verdict import Verdict, collect_warnings, describe_error, find_warned_steps, judge
+
+ORDER_WARNING = re.compile(r"reached \S+ out of order|table changes? came too late")
+"""Without `strict_order`, an operation that has logged this may have other results."""
 
 
 def run_in_memory(program: Program, mode: str) -> Verdict:
@@ -27,6 +33,8 @@ async def run_test(program: Program, mode: str) -> Verdict:
         async with app.test(start=START) as t:
             warned_steps = find_warned_steps(program, warnings)
             await feed(app, t)
+            if not program.settings.get("strict_order"):
+                warned_steps |= find_warned_steps(program, list(filter(ORDER_WARNING.search, warnings)))
             return await judge(program, Reader(app, START_MS), warned_steps)
 
 
@@ -40,6 +48,18 @@ def find_excused_steps(program: Program) -> set[str]:
     with collect_warnings() as warnings:
         run_on_virtual_time(start_app())
     return find_warned_steps(program, warnings)
+
+
+def is_changed_by_strict_order(program: Program) -> bool:
+    """Return whether `strict_order` makes a quiet partition of this program follow the others earlier."""
+    timing = Timing(create_app(program).topology.subtopologies())
+    strict_deadlines = find_deadlines(timing, strict_order=True)
+    for topic, default in find_deadlines(timing).items():
+        strict = strict_deadlines[topic]
+        differs = strict.leaders != default.leaders or strict.compute_ms(0) != default.compute_ms(0)
+        if differs and timing.get_peers(timing.sender_by_topic[topic]):
+            return True
+    return False
 
 
 def create_app(program: Program) -> RedBroker:

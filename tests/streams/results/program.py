@@ -53,7 +53,7 @@ class Program:
     """The steps of an app, its settings, and its records in the order in which they are written.
 
     has_idle   the last windows close because of `idle=`. Otherwise a last record in each partition closes them
-    settings   of the app. No result may depend on them, on `partitions`, or on `detours`
+    settings   of the app. No result may depend on `partitions`, on `detours`, or on them, except on `strict_order`
     detours    the topics whose records first pass through an internal topic
     """
 

@@ -77,7 +77,7 @@ def simplify_settings(program: Program) -> Iterator[Program]:
     yield replace(program, records=tuple(record._replace(part=0) for record in program.records))
     yield replace(program, has_idle=False)
     yield replace(program, detours=())
-    for removed in program.settings:
+    for removed in sorted(program.settings.keys() - {"strict_order"}):  # that one changes what is promised
         yield replace(program, settings={name: value for name, value in program.settings.items() if name != removed})
     for changed in program.steps:
         variants = [changed._replace(is_shown=False)]

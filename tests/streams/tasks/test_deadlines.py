@@ -99,3 +99,70 @@ async def test_a_quiet_partition_follows_when_the_grace_behind_it_is_over(app: R
         for key, minute in (BEHIND, 0), (BUSY, 0), (BUSY, 7), (BEHIND, 1), (BUSY, 20):
             await t.send("sales", 1, key=key, timestamp_ms=start_ms + minute * MINUTE_MS)
         assert await t.sent("totals") == [b"2", b"1", b"1"]
+
+
+# --- operations that depend on the order -----------------------------------------------------------------------------
+
+
+def add_to_state(count: int, ctx: Any) -> None:
+    ctx.state = (ctx.state or 0) + count
+
+
+def list_order_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [message for message in caplog.messages if "strict_order=True" in message]
+
+
+def count_events(app: RedBroker, event: str) -> int:
+    return sum(counts[event] for counts in app.health()["streams"]["operations"].values())
+
+
+@pytest.mark.parametrize("shape", ["process", "to_table", "ttl", "joined table"])
+async def test_the_order_closes_no_window_of_a_producer_that_is_behind(
+    app: RedBroker, caplog: pytest.LogCaptureFixture, shape: str
+) -> None:
+    counts = count_minutes(app)
+    total = counts.group_by(lambda count: "all")
+    if shape == "process":
+        total.process(add_to_state, store="totals")
+    elif shape == "to_table":
+        counts.select_key(lambda window, count: f"{window.key} {window.start_ms}").to_table(store="totals")
+    elif shape == "ttl":
+        total.reduce(add, store="totals", ttl="1d")
+    else:
+        app.stream("asks", partitions=2).join(total.reduce(add, store="totals"), add).to("answers")
+    async with app.test() as t:
+        times_ms = await sell(t, Random(0), lag_ms=3 * MINUTE_MS)
+        assert sum([count async for _, count in app.query("totals").items()]) == len(times_ms)
+        assert count_events(app, "late") == 0
+        can_change_result = shape in ("process", "ttl")
+        assert (count_events(app, "out_of_order") > 0) == can_change_result
+    assert len(list_order_warnings(caplog)) == int(can_change_result)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("strict_order", [False, True])
+async def test_a_table_has_the_latest_result_or_counts_the_older_one(
+    caplog: pytest.LogCaptureFixture, strict_order: bool, is_deleted: bool
+) -> None:
+    app = RedBroker(application_id="test", strict_order=strict_order)
+    latest = None if is_deleted else 2
+    counts = count_minutes(app).map(lambda count: latest if count == 2 else count)
+    counts.select_key(lambda count: "all").to_table(store="latest")
+    async with app.test() as t:
+        start_ms = t.clock.now_ms() - 3_600_000
+        for key, minute, amount in (BEHIND, 0, 1), (BUSY, 1, 2), (BUSY, 5, 0), (BEHIND, 5, 0):
+            await t.send("sales", amount, key=key, timestamp_ms=start_ms + minute * MINUTE_MS)
+        assert await app.query("latest").get("all") == (latest if strict_order else 1)
+        assert count_events(app, "out_of_order") == int(not strict_order)
+    assert len(list_order_warnings(caplog)) == int(not strict_order)
+
+
+@pytest.mark.parametrize("windows", [tumbling("1m"), hopping("2m", "1m"), session("10s")], ids=repr)
+async def test_results_of_one_partition_are_not_out_of_order(app: RedBroker, windows: Any) -> None:
+    counts = app.stream("sales", partitions=2).group_by_key().windowed_by(windows).final().count()
+    counts.group_by(lambda count: "all").process(add_to_state)
+    async with app.test() as t:
+        for _ in range(12):
+            await t.send("sales", 1, key=BUSY)
+            await t.advance(25)
+        assert count_events(app, "out_of_order") == 0

@@ -110,7 +110,12 @@ class World:
             return
         ends = {("sales", partition): len(sender.log) for partition, sender in enumerate(self.senders)}
         survey = Survey(
-            self.timing, find_deadlines(self.timing), self.snapshots, ends, defaultdict(CatchUpTracker), began_s=0
+            self.timing,
+            find_deadlines(self.timing, strict_order=True),
+            self.snapshots,
+            ends,
+            defaultdict(CatchUpTracker),
+            began_s=0,
         )
         self.snapshots = None
         for partition, sender in enumerate(self.senders):
@@ -162,7 +167,8 @@ def test_a_result_is_held_until_the_task_in_between_has_passed_it_on() -> None:
             last: [idle],
         }
         ends = {("sales", 0): 0, ("app-first", 0): 1}
-        survey = Survey(timing, find_deadlines(timing), snapshots, ends, defaultdict(CatchUpTracker), began_s=0)
+        deadlines = find_deadlines(timing, strict_order=True)
+        survey = Survey(timing, deadlines, snapshots, ends, defaultdict(CatchUpTracker), began_s=0)
         return survey.compute_held(last).time_ms
 
     assert compute_held_ms(offset=0, outbox_size=0) == 40
