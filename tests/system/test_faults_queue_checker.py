@@ -173,6 +173,16 @@ CASES: dict[str, tuple[str, Ops]] = {
         "shared-job",
         in_order(acquired("ann", 1), said("renew", "ann", 3), handled("ben", 5, attempts=2), final()),
     ),
+    "a renewal that arrives in the member's next attempt has no effect": (
+        "shared-job",
+        in_order(
+            acquired("ann", 1),
+            acquired("ann", 5, attempts=2),
+            said("renew", "ann", 7),
+            handled("ben", 9, attempts=3),
+            final(),
+        ),
+    ),
     "a killed worker ends the lock of a member that does not use it": (
         "shared-job",
         in_order(acquired("ann", 1), fault("kill-worker", 2, 3), handled("ben", 3, attempts=2), final()),
@@ -353,6 +363,14 @@ GOOD: dict[str, Ops] = {
         acquired("ann", 4.1, attempts=2),
         said("accept", "ann", 4.2),
         said("accept", "ann", 4.4, attempts=2, answer="fail"),
+        final(),
+    ),
+    "a late renewal meets the member's next attempt, which it releases": in_order(
+        acquired("ann", 1),
+        said("renew", "ann", 4.5, took=1),
+        acquired("ann", 5, attempts=2),
+        said("release", "ann", 5.1, attempts=2, took=0.5),
+        handled("ben", 6, attempts=3),
         final(),
     ),
     "a member dies": in_order(

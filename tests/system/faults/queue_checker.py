@@ -108,7 +108,10 @@ class Job:
         """An acknowledgement has had its effect."""
         delivery.held = True
         if kind == "renew":
-            delivery.lock_end = delivery.asked + LOCK_S
+            # As in Kafka, a lock belongs to a member. If that has got the job again, it has renewed the later lock.
+            own = [each for each in self.deliveries if each.by == delivery.by and each.at <= at]
+            renewed = max(own, key=lambda each: each.at)
+            renewed.lock_end = max(renewed.lock_end, delivery.asked + LOCK_S)
         elif kind == "accept":
             self.accepts.append((delivery.by, at))
 
