@@ -121,5 +121,10 @@ def _hash_names(topic: str, group: str) -> str:
 
 KEPT_HEADER = "redbroker-kept"
 """Header of a dead letter of streams: why it is sent again only if a user names it."""
+ROW_STAYS_IN_TOTAL = (
+    "its row could not be subtracted from its old group, and stays in that total. Correct the function, and reset the"
+    " application"
+)
+"""The value of `KEPT_HEADER` for a record that no resend can repair."""
 RESUME_HEADERS = "redbroker-resume-topic", "redbroker-resume-key", "redbroker-resume-value"
 """Headers with the part of a record that has failed in an internal topic. Only this part is sent again."""

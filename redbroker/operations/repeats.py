@@ -20,11 +20,11 @@ from redbroker.operations.trace.evidence import Evidence, load_evidence
 from redbroker.operations.trace.lines import Outcome, RecordPosition
 from redbroker.operations.trace.outcomes import (
     HANDLED_AGAIN,
-    KEPT_WARNING,
     MAYBE_HANDLED_AGAIN,
     NOT_COMMITTED,
     STREAM_WARNING,
     WAITS_AGAIN,
+    explain_kept,
 )
 from redbroker.operations.trace.timeline import build_lines
 
@@ -195,8 +195,9 @@ async def check_resend(
 def _explain_repeated_results(dead_letter: DeadLetter, selection: Selection) -> str:
     """Return a sentence if a stream application can repeat results when a dead letter is resent, or nothing."""
     headers = dict(dead_letter.record.headers)
-    if headers.get(KEPT_HEADER) and selection.positions:  # it is left out unless it is named
-        return KEPT_WARNING
+    reason_to_keep = headers.get(KEPT_HEADER)
+    if reason_to_keep and selection.positions:  # it is left out unless it is named
+        return explain_kept(reason_to_keep)
     if headers.get(RESUME_HEADERS[0]) and selection.corrected is not None:
         return PART_WARNING
     return ""

@@ -12,6 +12,7 @@ from redbroker.admin.over_redis import OverRedis
 from redbroker.cli.trace_view import _render_outcome
 from redbroker.operations.dead_letters.resending import ResendOutcome, Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
+from redbroker.operations.dead_letters.siblings import REPEATS_RESULTS
 from redbroker.operations.dead_letters.targets import preview_resend
 from redbroker.operations.repeats import check_resend
 from tests.operations.trace.tracing import trace
@@ -209,4 +210,28 @@ async def test_a_whole_record_repairs_its_failed_part(app: RedBroker, is_part_fi
         outcome = await resend_and_settle(app, Selection())
         assert (preview.targets, preview.merged_count) == (outcome.sent, outcome.merged_count) == ({"in": 1}, 1)
         assert seen.count("be") == 1
+        assert seen.count("to") == 2
+        assert preview.notes == outcome.notes == {REPEATS_RESULTS}
         assert not (await preview_resend(cluster, letters, Selection())).targets
+
+
+async def test_a_row_that_cannot_leave_its_group_is_not_offered_as_repairable(app: RedBroker) -> None:
+    rows = app.table("rows", partitions=1, dlq="dead").group_by(lambda row: "all")
+    rows.aggregate(int, lambda row, total: total + row, lambda row, total: total // 0)
+    async with app:
+        await app.send("rows", 5, key="ann")
+        await asyncio.sleep(SETTLE_S)
+        await app.send("rows", None, key="ann")
+        await asyncio.sleep(SETTLE_S)
+        cluster = OverRedis(app.connection.engine)
+        outcomes = [outcome for line in (await trace(cluster, "ann")).lines for outcome in line.outcomes]
+        [dead] = [outcome for outcome in outcomes if outcome.state == "dead"]
+        assert "reset the application" in dead.repair_warning
+
+        named = Selection(FIRST, again=True)
+        findings = await check_resend(cluster, cluster.get_topics()["dead"], named, may_read=cluster.is_readable)
+        assert any("reset the application" in note for note in findings.notes)
+        outcome = await resend_and_settle(app, Selection())
+        assert not outcome.sent
+        [reason] = outcome.skipped
+        assert "reset the application" in reason

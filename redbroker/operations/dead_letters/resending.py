@@ -199,8 +199,6 @@ class _ResendRun:
             included=self._selection.positions,
             is_sent=partial(is_sendable, self._selection, self._closed_offsets),
         )
-        if self._siblings.note:
-            self._outcome.notes.add(self._siblings.note)
         deadline_s = now_s() + seconds_max
         examined_count = 0
         span = (dict(starts), dict(ends))  # copies, because `read_dead_letters` changes its dicts
@@ -215,6 +213,7 @@ class _ResendRun:
                 await self._flush_chunk()
         else:  # the whole span was read before the deadline
             self._outcome.next_offsets = dict(ends)
+        self._outcome.notes |= self._siblings.notes
         await self._flush_chunk()
 
     def _check_selected(self, dead_letter: DeadLetter) -> bool:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.app.retries import format_origin
 from redbroker.base.resent_header import read_original_position
-from redbroker.base.retry_topics import RESUME_HEADERS
+from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
 from redbroker.operations.dead_letters.letters import DeadLetter, read_dead_letters, resolve_span
 
 if TYPE_CHECKING:
@@ -27,6 +27,10 @@ if TYPE_CHECKING:
 
 COMPARED_MAX = 100_000
 COMPARED_BYTES_MAX = 256 << 20
+REPEATS_RESULTS = (
+    "Results can come twice: a stream application has already processed parts of a record that is sent whole for"
+    " another dead letter. To avoid that, first resend the dead letters of handlers with --only-failed-group."
+)
 
 Position = tuple[int, int]
 """A partition and an offset."""
@@ -43,8 +47,12 @@ class Siblings:
         """The dead letters of failed parts, by the hash of their whole record."""
         self._sent_whole: set[bytes] = set()
         """The hashes of the whole records that this resend sends."""
-        self.note = ""
-        """A warning if the topic has too many dead letters to compare them all."""
+        self._with_results: set[bytes] = set()
+        """The hashes of the whole records that may have had results in a stream application before they failed."""
+        self._without_results: set[bytes] = set()
+        """The hashes of the records that have a dead letter without such a warning."""
+        self.notes: set[str] = set()
+        """Warnings about the dead letters that were loaded and taken so far."""
 
     def identify(self, dead_letter: DeadLetter) -> bytes:
         """Return a hash that is equal for siblings: of the original record, its key and value, and who receives it.
@@ -82,6 +90,8 @@ class Siblings:
         """Return the positions of the siblings of a dead letter, without its own. Later calls return none of them."""
         own_position = (dead_letter.partition, dead_letter.record.offset)
         digest = self.identify(dead_letter)
+        if digest in self._with_results and digest in self._without_results:
+            self.notes.add(REPEATS_RESULTS)
         positions = self._positions.pop(digest, []) + self._part_positions.pop(digest, [])
         return [position for position in positions if position != own_position]
 
@@ -109,7 +119,7 @@ class Siblings:
             if dead_letter.record.offset in closed[dead_letter.partition] and position not in included:
                 continue
             if count >= COMPARED_MAX or nbytes >= COMPARED_BYTES_MAX:
-                self.note = (
+                self.notes.add(
                     f"{topic.name} has too many open dead letters to compare them all."
                     " So a record that has several dead letters may be sent once for each."
                 )
@@ -117,8 +127,14 @@ class Siblings:
             digest = self.identify(dead_letter)
             self._positions[digest].append(position)
             if whole := self._find_whole(dead_letter):
-                self._part_positions[self.identify(whole)].append(position)
-            elif is_sent(dead_letter):
+                whole_digest = self.identify(whole)
+                self._part_positions[whole_digest].append(position)
+                self._with_results.add(whole_digest)
+            elif dict(dead_letter.record.headers).get(KEPT_HEADER):
+                self._with_results.add(digest)
+            else:
+                self._without_results.add(digest)
+            if whole is None and is_sent(dead_letter):
                 self._sent_whole.add(digest)
             count += 1
             nbytes += len(dead_letter.record.value or b"")

@@ -85,7 +85,7 @@ async def preview_resend(cluster: Cluster, topic: Topic, selection: Selection) -
         preview.targets[target] += 1
         merged_positions.update(siblings.take(dead_letter))
     preview.merged_count = len(merged_positions)
-    preview.notes.add(siblings.note)
+    preview.notes |= siblings.notes
     preview.notes.discard("")
     return preview
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from redbroker.app.jobs.job_results import encode_error, has_succeeded
 from redbroker.app.retries import BEHIND_HEADER
 from redbroker.base.resent_header import read_original_position
-from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
+from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS, ROW_STAYS_IN_TOTAL
 from redbroker.operations.trace.lines import Outcome
 
 if TYPE_CHECKING:
@@ -152,11 +152,18 @@ def _choose_repair(progress: GroupProgress, letter: Copy) -> Repair:
     return "resend to all"
 
 
+def explain_kept(reason: bytes) -> str:
+    """Return the warning for a dead letter whose `KEPT_HEADER` has this value."""
+    if reason == ROW_STAYS_IN_TOTAL.encode():
+        return f"A resend is no repair: {ROW_STAYS_IN_TOTAL}."
+    return KEPT_WARNING
+
+
 def _explain_repair(progress: GroupProgress, letter: Copy) -> str:
     """Return what the user must know before a dead letter is resent, or nothing."""
     sentences = []
-    if dict(letter.record.headers).get(KEPT_HEADER):
-        sentences.append(KEPT_WARNING)
+    if reason := dict(letter.record.headers).get(KEPT_HEADER):
+        sentences.append(explain_kept(reason))
     # A stream application has offsets, but reads no retry topics.
     if progress.kind == "consumer" and progress.commits and not progress.takes_reruns:
         sentences.append(STREAM_WARNING)

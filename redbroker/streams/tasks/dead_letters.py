@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from pydantic_core import to_json
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
+from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS, ROW_STAYS_IN_TOTAL
 from redbroker.base.types import ConsumerRecord
 from redbroker.engine.log.log import Read
 from redbroker.streams.context import TaskContext
@@ -45,10 +45,7 @@ ANY_VALUE = object()
 KEPT_HEADERS: Headers = [
     (KEPT_HEADER, b"it may have other results, or still wait in a join, so results could come twice")
 ]
-STAYS_IN_GROUP = (
-    "The row stays in the total of its old group, also after a resend. Fix: correct the function, and reset the"
-    " application."
-)
+REMOVAL_HEADERS: Headers = [(KEPT_HEADER, ROW_STAYS_IN_TOTAL.encode())]
 
 
 class DeadLetterContext(TaskContext, Protocol):
@@ -82,8 +79,9 @@ class DeadLetters:
         `is_kept` says that a join has stored the record all the same, so that sending it again could repeat results.
         """
         failed = failed or source.node
-        if failed is source.node and _is_removal(source, record):
-            error.add_note(STAYS_IN_GROUP)
+        is_removal = failed is source.node and _is_removal(source, record)
+        if is_removal:
+            error.add_note(f"A resend is no repair: {ROW_STAYS_IN_TOTAL}.")
         origins = self._find_origins(source.node)
         resume_headers: Headers = ()
         original = await self._load_original(record, origins) if source.internal else None
@@ -103,8 +101,11 @@ class DeadLetters:
             record = row_record
         elif source.internal:
             record = record._replace(headers=remove_marks(record.headers))
-        extra_headers = KEPT_HEADERS
-        if not is_kept:
+        if is_removal:
+            extra_headers = REMOVAL_HEADERS
+        elif is_kept:
+            extra_headers = KEPT_HEADERS
+        else:
             extra_headers = self._choose_headers(record, [source, *origins], failed, resume_headers)
         self._handle(source.node.name, origins, record, error, extra_headers)
 

@@ -128,7 +128,7 @@ async def test_a_row_that_cannot_leave_its_group_says_that_a_resend_does_not_hel
         await t.send("orders", {"city": "R", "cents": 2}, key="moves")
         await t.send("orders", {"city": "P", "cents": 2}, key="moves")
         await t.send("orders", {"city": "O"}, key="cannot be added")
-        is_warned = {letter.key: "stays in the total" in str(letter.headers) for letter in await t.records("dead")}
+        is_warned = {letter.key: "stays in that total" in str(letter.headers) for letter in await t.records("dead")}
         assert is_warned == {b"moves": True, b"cannot be added": False}
 
 
