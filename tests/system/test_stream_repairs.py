@@ -10,6 +10,8 @@ import pytest
 from redbroker import RedBroker, tumbling
 from redbroker.admin.over_redis import OverRedis
 from redbroker.cli.trace_view import _render_outcome
+from redbroker.operations.dead_letters.dismissing import dismiss
+from redbroker.operations.dead_letters.letters import resolve_span
 from redbroker.operations.dead_letters.resending import ResendOutcome, Selection, resend
 from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.dead_letters.siblings import REPEATS_RESULTS
@@ -235,3 +237,38 @@ async def test_a_row_that_cannot_leave_its_group_is_not_offered_as_repairable(ap
         assert not outcome.sent
         [reason] = outcome.skipped
         assert "reset the application" in reason
+
+
+@pytest.mark.parametrize("has_new_key", [False, True])
+async def test_a_failed_result_without_its_record_is_named_until_it_is_dismissed(
+    app: RedBroker, has_new_key: bool
+) -> None:
+    windows = app.stream("in", partitions=1, dlq="dead").group_by_key().windowed_by(tumbling("1m")).final()
+    counts = windows.count().select_key(lambda count: "all")
+    (counts.repartition() if has_new_key else counts).map(lambda count: count // 0).to("out")
+    now_ms = int(time.time() * 1000)
+    async with app:
+        await app.send("in", 1, key="ann", timestamp_ms=now_ms - 180_000)
+        await app.send("in", 1, key="ben", timestamp_ms=now_ms)
+        await asyncio.sleep(SETTLE_S)
+        cluster = OverRedis(app.connection.engine)
+        [note] = (await trace(cluster, "ann")).notes
+        assert "`redbroker dlq show dead " in note
+
+        letters = cluster.get_topics()["dead"]
+        span = await resolve_span(cluster, letters, positions=())
+        await dismiss(RedisSender(app.connection, letters), span, is_selected=lambda letter: True)
+        assert not (await trace(cluster, "ann")).notes
+
+
+async def test_a_row_is_not_sent_again_if_the_app_counts_the_records_of_its_copy(app: RedBroker) -> None:
+    rows = app.table("rows", partitions=1, dlq="dead")
+    rows.to("copy")
+    rows.group_by(lambda row: "all").aggregate(int, lambda row, total: total // 0, lambda row, total: total)
+    app.stream("copy", partitions=1).group_by_key().count(store="changes")
+    async with app:
+        await app.send("rows", 5, key="ann")
+        await asyncio.sleep(SETTLE_S)
+        outcome = await resend_and_settle(app, Selection())
+        assert (outcome.sent.total(), outcome.skipped.total()) == (0, 1)
+        assert await app.query("changes").get("ann") == 1

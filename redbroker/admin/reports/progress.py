@@ -81,8 +81,8 @@ class ProgressRow(TypedDict):
     is_dead_letter_topic_missing: bool
     records: list[ShareRecordRow]
     """The requested records, if it is a share group."""
-    is_internal: NotRequired[bool]
-    """Whether the topic is an internal topic of this stream application, if the request has the option `times`."""
+    internal_topics: NotRequired[list[str]]
+    """Those of a stream application that the reader may see, if the request has the option `times`."""
     backlog: NotRequired[Backlog]
     """What waits in the internal topics of a stream application, if the request has the option `times`."""
 
@@ -134,11 +134,12 @@ async def load_progress(engine: Engine, request: ReportRequest) -> Progress:
 
 
 async def _add_backlog(engine: Engine, row: ProgressRow, times_ms: Collection[int], request: ReportRequest) -> None:
-    """Add `is_internal` to the row of a stream application, and `backlog` if records wait in its internal topics."""
+    """Add `internal_topics` to the row of a stream application, and `backlog` if records wait in them."""
     if row["kind"] != "consumer" or await get_application_store(engine).read(row["group"]) is None:
         return
     application = await load_application(engine, row["group"])
-    row["is_internal"] = any(row["topic"] in part.internal for part in application.parts)
+    internal_topics = {name for part in application.parts for name in part.internal}
+    row["internal_topics"] = sorted(filter(request.sees_topic, internal_topics))
     backlog = await load_backlog(engine, application, row["topic"], times_ms, is_running=row["members"] > 0)
     if backlog is not None:
         backlog["topics"] = list(filter(request.sees_topic, backlog["topics"]))

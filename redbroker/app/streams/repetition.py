@@ -60,13 +60,13 @@ def find_repetition(topology: Topology, origin: Source, failed: Node) -> Repetit
 
 
 def _map_children(topology: Topology) -> Mapping[Node, list[Node]]:
-    """Return for each node those in which its records cause results, also through an internal topic."""
+    """Return for each node those in which its records cause results, also through a topic that the app reads."""
     children: defaultdict[Node, list[Node]] = defaultdict(list)
     for node in topology.nodes:
         for parent in node.causing_parents:
             children[parent].append(node)
-    for topic, (sink, _) in topology.internal.items():
-        children[sink].append(topology.sources[topic].node)
+        if node.operation == "sink" and node.topic in topology.sources:
+            children[node].append(topology.sources[node.topic].node)
     return children
 
 

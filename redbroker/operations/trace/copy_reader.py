@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.operations.records.reader import FetchedBatch
     from redbroker.operations.trace.copies import Copy, Original
+    from redbroker.operations.trace.lines import RecordPosition
 
 BYTES_MAX = 128 << 20
 """So many bytes are read for one time line, counted after decompression."""
@@ -72,7 +73,9 @@ class CopyReader:
         self._since_ms = max(0, min(oldest_ms, now_ms) - CLOCK_ERROR_MS)
         # Each copy has one of these in its headers, so other batches need not be decoded.
         origins = ["/".join(map(str, original.position)) + "/" for original in originals]
-        self._pattern = re.compile("|".join(map(re.escape, [*origins, KAFKA_PREFIX, RESENT_HEADER])).encode())
+        self._texts = {*origins, KAFKA_PREFIX, RESENT_HEADER}
+        self._pattern = _match_any(self._texts)
+        self._internal_topics: dict[str, Collection[str]] = {}  # by stream application
         self._now_s = asyncio.get_running_loop().time
         self._deadline_s = self._now_s() + SECONDS_MAX
         self._bytes_left = limit_page_bytes(BYTES_MAX)
@@ -80,6 +83,14 @@ class CopyReader:
         """All that were found. A copy that was read twice is listed twice."""
         self.corrections: list[Copy] = []
         """The records that were sent instead of an original, with a corrected value."""
+        self.failed_results: dict[RecordPosition, str] = {}
+        """The dead letters of stream applications that name no record of a producer, each with its application."""
+
+    def add_application(self, application_id: str, internal_topics: Collection[str]) -> None:
+        """Let the following reads also find the `failed_results` of this stream application."""
+        self._internal_topics[application_id] = internal_topics
+        self._texts |= {f"{application_id}:", *(f"{name}/" for name in internal_topics)}
+        self._pattern = _match_any(self._texts)
 
     async def read_topics(self, topics: Sequence[Topic]) -> dict[str, str]:
         """Add the copies in these topics to `copies`. Return, by name, why topics were not read to their ends."""
@@ -145,3 +156,16 @@ class CopyReader:
                     self.copies.append(copy)
                 elif find_corrected_original(copy) in self._originals:
                     self.corrections.append(copy)
+                if self._is_failed_result(copy):
+                    self.failed_results[copy.position] = copy.group
+
+    def _is_failed_result(self, copy: Copy) -> bool:
+        """Return whether this is a dead letter whose origin is an operation or an internal topic of its application."""
+        if copy.kind != "dead letter" or copy.group not in self._internal_topics:
+            return False
+        origin = copy.original.position.topic
+        return origin.startswith(f"{copy.group}:") or origin in self._internal_topics[copy.group]
+
+
+def _match_any(texts: Collection[str]) -> re.Pattern[bytes]:
+    return re.compile("|".join(map(re.escape, sorted(texts))).encode())

@@ -68,6 +68,8 @@ class Evidence:
     """The groups that the Kafka login may see, of those that a copy names."""
     missing_groups: set[str] = field(default_factory=set)
     """Those of `visible_groups` that do not exist."""
+    failed_results: dict[str, RecordPosition] = field(default_factory=dict)
+    """By stream application, one open dead letter that does not say which record has caused it."""
 
 
 async def load_evidence(
@@ -96,7 +98,20 @@ async def load_evidence(
             evidence.corrections[original] = copy
     evidence.copies = merge_renamed_groups(evidence.copies, evidence.progress, renames)
     await _load_named_groups(cluster, evidence)
+    evidence.failed_results = await _select_open_letters(cluster, reader.failed_results)
     return evidence
+
+
+async def _select_open_letters(cluster: Cluster, groups: Mapping[RecordPosition, str]) -> dict[str, RecordPosition]:
+    """Return the first open dead letter of each group. `groups` has the group of each dead letter."""
+    topics = cluster.get_topics()
+    names = {position.topic for position in groups} & topics.keys()
+    marks = {name: await load_marks(cluster, topics[name]) for name in names}
+    open_letters: dict[str, RecordPosition] = {}
+    for position, group in sorted(groups.items()):
+        if position.topic in marks and marks[position.topic][position.partition].get_state(position.offset) == "open":
+            open_letters.setdefault(group, position)
+    return open_letters
 
 
 async def _load_named_groups(cluster: Cluster, evidence: Evidence) -> None:
@@ -211,7 +226,9 @@ class _Round:
         progress.share_records = {**progress.share_records, **records}
         progress.skipped_ends = dict(row["skipped_ends"])
         progress.takes_reruns = row["takes_reruns"]
-        progress.is_internal = row.get("is_internal", False)
+        if "internal_topics" in row:
+            progress.is_internal = row["topic"] in row["internal_topics"]
+            self._reader.add_application(row["group"], row["internal_topics"])
         if "backlog" in row:
             progress.backlogs = [*progress.backlogs, row["backlog"]]
         if row["is_paused"]:

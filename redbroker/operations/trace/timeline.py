@@ -67,6 +67,14 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
         notes.append(f"Old dead letters were deleted from {names}. A record that has become one of them seems done.")
     for name in _list_missing_topics(lines, evidence):
         notes.append(f"The topic {name} was deleted. A record that had failed and was stored there seems done.")  # noqa: PERF401
+    done_groups = {outcome.group for line in lines for outcome in line.outcomes if outcome.state == "done"}
+    for group in sorted(done_groups & evidence.failed_results.keys()):
+        letter = evidence.failed_results[group]
+        notes.append(
+            f"A result of {group} has failed, for example in a window or a join. The record that has caused it seems"
+            f" done, because the dead letter does not name it. See `redbroker dlq show {letter.topic}"
+            f" {letter.partition}:{letter.offset}`."
+        )
     if not evidence.reads_all_topics:
         notes.append(HIDDEN_TOPICS_NOTE)
     return Timeline(sorted(lines, key=_rank_by_time), notes, is_complete=not delayed.unfinished_topics)
