@@ -128,3 +128,5 @@ ROW_STAYS_IN_TOTAL = (
 """The value of `KEPT_HEADER` for a record that no resend can repair."""
 RESUME_HEADERS = "redbroker-resume-topic", "redbroker-resume-key", "redbroker-resume-value"
 """Headers with the part of a record that has failed in an internal topic. Only this part is sent again."""
+RESUME_PARTITION_HEADER = "redbroker-resume-partition"
+"""Header with the partition of the internal topic in which that part has failed."""

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
+from redbroker.base.retry_topics import KEPT_HEADER
 from redbroker.operations.dead_letters.letters import DeadLetter, load_marks, read_dead_letters, resolve_span
 from redbroker.operations.records.nearest import read_nearest_record
 from redbroker.operations.trace.copies import classify_record
@@ -187,18 +187,22 @@ async def check_resend(
         findings.notes.append(_describe_failed_check(error))
         return findings
     _add_repetitions(findings, copies, evidence, cluster.caller.sees_group)
-    if not selection.only_failed_group:
+    sends_only_parts = selection.corrected is None and all(map(_is_part, unsent_letters))
+    if not selection.only_failed_group and not sends_only_parts:
         findings.notes += _describe_open_elsewhere(topic, evidence)
     return findings
 
 
+def _is_part(dead_letter: DeadLetter) -> bool:
+    return dead_letter.target != dead_letter.history.topic
+
+
 def _explain_repeated_results(dead_letter: DeadLetter, selection: Selection) -> str:
     """Return a sentence if a stream application can repeat results when a dead letter is resent, or nothing."""
-    headers = dict(dead_letter.record.headers)
-    reason_to_keep = headers.get(KEPT_HEADER)
+    reason_to_keep = dict(dead_letter.record.headers).get(KEPT_HEADER)
     if reason_to_keep and selection.positions:  # it is left out unless it is named
         return explain_kept(reason_to_keep)
-    if headers.get(RESUME_HEADERS[0]) and selection.corrected is not None:
+    if _is_part(dead_letter) and selection.corrected is not None:
         return PART_WARNING
     return ""
 

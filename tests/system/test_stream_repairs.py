@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import time
+import zlib
+from dataclasses import dataclass
+from typing import Any
 
 import pytest
 
-from redbroker import RedBroker, tumbling
+from redbroker import Producer, RedBroker, tumbling
 from redbroker.admin.over_redis import OverRedis
 from redbroker.cli.trace_view import _render_outcome
 from redbroker.operations.dead_letters.dismissing import dismiss
@@ -17,6 +20,8 @@ from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.dead_letters.siblings import REPEATS_RESULTS
 from redbroker.operations.dead_letters.targets import preview_resend
 from redbroker.operations.repeats import check_resend
+from redbroker.streams.tasks import dead_letters
+from redbroker.wire.partitioner import choose_partition
 from tests.operations.trace.tracing import trace
 from tests.support.servers import Server
 
@@ -272,3 +277,67 @@ async def test_a_row_is_not_sent_again_if_the_app_counts_the_records_of_its_copy
         outcome = await resend_and_settle(app, Selection())
         assert (outcome.sent.total(), outcome.skipped.total()) == (0, 1)
         assert await app.query("changes").get("ann") == 1
+
+
+@dataclass(frozen=True)
+class Digit:
+    text: str
+
+
+@pytest.mark.parametrize("make_key", [str, int, Digit])
+@pytest.mark.parametrize("names_partition", [True, False], ids=["today", "letters of 0.8"])
+async def test_a_part_returns_to_the_row_of_its_key(
+    app: RedBroker, make_key: Any, names_partition: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if not names_partition:
+        monkeypatch.setattr(dead_letters, "RESUME_PARTITION_HEADER", "redbroker-unknown")
+    wrong = {"bad"}
+
+    def get_key(word: str) -> Digit | int | str:
+        return make_key(word[-1])
+
+    words = app.stream("in", partitions=4, dlq="dead").flat_map(str.split).group_by(get_key)
+    words.aggregate(int, lambda word, count: count + 1 // (word[:-1] not in wrong), store="counts")
+    async with app:
+        for digit in range(8):
+            await app.send("in", f"good{digit} bad{digit}", key="ann")
+        await asyncio.sleep(SETTLE_S)
+        wrong.clear()
+        await resend_and_settle(app, Selection())
+        assert [count async for _, count in app.query("counts").items()] == [2] * 8
+
+
+async def test_a_record_that_changes_its_partition_is_warned_of(app: RedBroker) -> None:
+    app.stream("in", partitions=4, dlq="dead").map(int).to("out")
+    hashed_partitions = {choose_partition(b"ann", 4), zlib.crc32(b"ann") % 4}
+    async with app, Producer(app.connection) as producer:
+        cluster = OverRedis(app.connection.engine)
+        for offset, partition in enumerate(range(4)):
+            await producer.send("in", b"x", key=b"ann", partition=partition)
+            await asyncio.sleep(SETTLE_S)
+            letters = cluster.get_topics()["dead"]
+            position = (choose_partition(b"ann", letters.partitions), offset)
+            preview = await preview_resend(cluster, letters, Selection(frozenset({position})))
+            assert preview.targets == {"in": 1}
+            assert bool(preview.notes) == (partition not in hashed_partitions)
+
+
+async def test_parts_are_counted_and_give_no_advice_to_dismiss_the_letter_of_a_handler(app: RedBroker) -> None:
+    app.stream("in", partitions=1, dlq="dead").flat_map(str.split).repartition().map(int).to("out")
+
+    @app.topics["in"].subscribe(group="handler", dlq="handler.dlq")
+    async def handle(text: str) -> None:
+        raise ValueError(text)
+
+    async with app:
+        await app.send("in", "1 or not", key="ann")
+        await asyncio.sleep(SETTLE_S)
+        cluster = OverRedis(app.connection.engine)
+        [line] = [line for line in (await trace(cluster, "ann")).lines if line.origin.topic == "in"]
+        details = {outcome.group: outcome.detail for outcome in line.outcomes}
+        assert details["app"].startswith("2 of its parts have failed")
+
+        for corrected in None, b"1 2 3":
+            selection = Selection(FIRST, corrected=corrected)
+            findings = await check_resend(cluster, cluster.get_topics()["dead"], selection, may_read=lambda _: True)
+            assert any("handler.dlq" in note for note in findings.notes) == bool(corrected)

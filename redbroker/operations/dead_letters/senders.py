@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import time
-import zlib
 from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -32,6 +31,7 @@ from redbroker.jobs.records import (
     wants_result,
 )
 from redbroker.jobs.repeated import call_with_retries
+from redbroker.operations.dead_letters.partitions import choose_resend_partition
 from redbroker.remote.brokers import raise_if_error
 from redbroker.wire.records import Record, build_batch
 
@@ -125,7 +125,7 @@ class RedisSender:
                 return UNIQUE_IS_TAKEN
             location = RecordLocation(topic, UNIQUE_PARTITION, job_id, unique=unique)
         else:
-            partition = _find_original_partition(dead_letter, topic)
+            partition = choose_resend_partition(dead_letter, topic)
             sent = await self.producer.send(
                 topic.name, record.value, key=record.key, headers=record.headers, partition=partition
             )
@@ -215,7 +215,7 @@ class PortSender:
                 return "a job with unique= and result= can only be sent over Redis"
             return await self._add_unique_job(dead_letter, record)
         topic_name = dead_letter.history.topic
-        partition = _find_original_partition(dead_letter, self.cluster.get_topics()[topic_name])
+        partition = choose_resend_partition(dead_letter, self.cluster.get_topics()[topic_name])
         await self.producer.send(topic_name, record.value, key=record.key, headers=record.headers, partition=partition)
         return ""
 
@@ -284,20 +284,3 @@ def _build_job_batch(job: Record, job_id: str) -> bytes:
     headers = [(name, job_id.encode() if name == ID_HEADER else value) for name, value in job.headers]
     now_ms = int(time.time() * 1000)
     return build_batch([job._replace(offset=0, timestamp=now_ms, headers=headers)])
-
-
-def _find_original_partition(dead_letter: DeadLetter, topic: Topic) -> int | None:
-    """Return the partition to resend a dead letter to, or None to let the producer choose one.
-
-    librdkafka hashes keys with CRC32, and RedBroker's producers use another hash. If the CRC32 of the key gives the
-    original partition, librdkafka has probably produced the record. Then that partition is returned, so that the record
-    stays with the other records of its key.
-    """
-    key = dead_letter.record.key
-    # If only a part of a record has failed in a stream application, that part is resent to an internal topic. The
-    # partition in the original topic means nothing there.
-    is_from_this_topic = dead_letter.get_failure_header("origin").startswith(f"{topic.name}/")
-    if not key or not is_from_this_topic:
-        return None
-    librdkafka_partition = zlib.crc32(key) % topic.partitions
-    return librdkafka_partition if librdkafka_partition == dead_letter.history.partition else None

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 from redbroker.admin.queues import list_queue_names
 from redbroker.jobs.records import list_priority_topics
 from redbroker.operations.dead_letters.letters import load_closed_offsets, read_dead_letters, resolve_span
+from redbroker.operations.dead_letters.partitions import explain_other_partition
 from redbroker.operations.dead_letters.reruns import Routes
 from redbroker.operations.dead_letters.resending import Selection, explain_no_route, find_obstacle, is_sendable
 from redbroker.operations.dead_letters.siblings import Position, Siblings
@@ -74,7 +75,9 @@ async def preview_resend(cluster: Cluster, topic: Topic, selection: Selection) -
             preview.skipped[obstacle] += 1
             continue
         target = dead_letter.target
-        if selection.only_failed_group:
+        if not selection.only_failed_group:
+            preview.notes.add(explain_other_partition(dead_letter, cluster.get_topics().get(target)))
+        else:
             route = await routes.find(dead_letter.history.group, dead_letter.source)
             if route.refusal:
                 preview.skipped[explain_no_route(route, dead_letter)] += 1

@@ -124,6 +124,8 @@ def decide_outcome(
         outcome = replace(outcome, dead_letter=letter.position, repair=_choose_repair(progress, letter))
         is_part = bool(dict(letter.record.headers).get(RESUME_HEADERS[0]))
         outcome = replace(outcome, is_part=is_part, is_handled=outcome.detail == HANDLED_AGAIN)
+        if is_part and len(open_letters) > 1 and outcome.state == "dead" and not outcome.detail:
+            outcome = replace(outcome, detail=f"{len(open_letters)} of its parts have failed. Each needs a repair.")
         if outcome.state == "dead" and not outcome.is_handled:
             outcome = replace(outcome, repair_warning=_explain_repair(progress, letter))
     has_original = any(copy.kind == "original" for copy in deliveries)

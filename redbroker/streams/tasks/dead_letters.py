@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from pydantic_core import to_json
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS, ROW_STAYS_IN_TOTAL
+from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS, RESUME_PARTITION_HEADER, ROW_STAYS_IN_TOTAL
 from redbroker.base.types import ConsumerRecord
 from redbroker.engine.log.log import Read
 from redbroker.streams.context import TaskContext
@@ -135,7 +135,8 @@ class DeadLetters:
         # The copy of a table must get no row that the table does not get.
         if source.has_row_changes or source.is_table or needs_time or len(record.value or b"") > VALUE_BYTES_MAX:
             return ()
-        return list(zip(RESUME_HEADERS, (source.topic.encode(), record.key, record.value), strict=True))
+        part = zip(RESUME_HEADERS, (source.topic.encode(), record.key, record.value), strict=True)
+        return [*part, (RESUME_PARTITION_HEADER, b"%d" % record.partition)]
 
     async def report_left_out(
         self, results: Sequence[FailedResult], cause: tuple[Source, ConsumerRecord] | None
