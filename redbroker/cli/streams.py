@@ -127,7 +127,8 @@ def reset(
         )
     print_note(
         "records that failed are read again: do not resend their old dead letters. Those that were resent count once,"
-        " unless their dead letter is deleted, was resent by name a second time, or is of another group"
+        " unless their dead letter is deleted, was resent by name a second time, or is of another group, or unless a"
+        " failed part was resent with --value"
     )
     sentence = f"{_describe_deletion(settings, name)}, and continue at {to}"
     if dry_run or not yes:
