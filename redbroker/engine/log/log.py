@@ -300,10 +300,41 @@ class Log:
         Records from the bucket can take a while. By default, this method waits for them. With `allow_arriving`, it
         returns an empty result whose future `arriving` ends when they are loaded. That also ends the next `wait`.
 
+        For a while, only the process that has appended a record knows that the replicas have it. So by default, a read
+        that finds nothing although the log continues asks the replicas once. With `allow_arriving`, it returns at once,
+        and their confirmation ends the next `wait`.
+
         Errors: OFFSET_OUT_OF_RANGE, FENCED_LEADER_EPOCH, UNKNOWN_LEADER_EPOCH, UNKNOWN_TOPIC_OR_PARTITION,
         UNKNOWN_TOPIC_ID, NOT_LEADER_OR_FOLLOWER, REQUEST_TIMED_OUT. If one of several masters hangs, its partitions
         fail after a tenth of `storage_timeout_ms`, and at once until it responds again.
         """
+        results = await self._read_up_to(max_bytes, reads, allow_cached, after_wait, allow_arriving)
+        if not allow_arriving and await self._confirm_unread_ends(reads, results):
+            results = await self._read_up_to(max_bytes, reads, allow_cached, after_wait, allow_arriving)
+        # Add to the bytes that the current request has loaded, if they are being counted.
+        if loads := LOADS.get():
+            loads.nbytes += sum(result.nbytes for result in results if isinstance(result, ReadResult))
+        return results
+
+    async def _confirm_unread_ends(self, reads: Sequence[Read], results: Sequence[ReadResult | KafkaError]) -> bool:
+        """Let replicas confirm each log whose high watermark hides the record that a read has asked for.
+
+        Return whether they have confirmed one.
+        """
+        confirmations = []
+        for read, result in zip(reads, results, strict=True):
+            if isinstance(result, KafkaError):
+                continue
+            partition = self.partitions.get(read.topic, read.partition)
+            is_hidden = result.high_watermark <= read.offset < partition.log_end_offset
+            if is_hidden and self._watermark.count_required_replicas(partition):
+                confirmations.append(self._watermark.confirm(partition))
+        return any(await asyncio.gather(*confirmations))
+
+    async def _read_up_to(
+        self, max_bytes: int, reads: Sequence[Read], allow_cached: bool, after_wait: bool, allow_arriving: bool
+    ) -> list[ReadResult | KafkaError]:
+        """Read each partition up to its known high watermark, and all together up to `max_bytes`. See `read`."""
         results: list[ReadResult | KafkaError] = []
         bytes_left = max_bytes
         bucket_bytes = 0
@@ -332,9 +363,6 @@ class Log:
                     results[index] = arrived
                     if isinstance(arrived, ReadResult):
                         bytes_left = max(0, bytes_left - arrived.nbytes)
-        # Add to the bytes that the current request has loaded, if they are being counted.
-        if loads := LOADS.get():
-            loads.nbytes += sum(result.nbytes for result in results if isinstance(result, ReadResult))
         return results
 
     async def _read_after_arrival(self, read: Read, result: ReadResult, max_bytes: int) -> ReadResult | KafkaError:

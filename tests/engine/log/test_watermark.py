@@ -10,14 +10,17 @@ from typing import Any
 
 import pytest
 
+from redbroker import RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log import watermark
 from redbroker.engine.log.log import Append, Appended, EpochEnd, Log, Read, ReadResult
 from redbroker.engine.log.watermark import BUSY_ROUND_S, NO_ROUND, ROUND_S
 from redbroker.engine.metadata.topic import Topic
+from redbroker.jobs.changes import QueueChanges
 from redbroker.wire.records import Record, build_batch
 from tests.engine.log.logs import a_topic, calls, log_at, log_on
 from tests.support.clusters import a_master, a_sentinel, in_step
+from tests.support.engines import engine_on
 from tests.support.errors import code_of
 from tests.support.failures import configured, paused
 from tests.support.servers import Server, valkey_binary, wait_until
@@ -84,6 +87,31 @@ async def test_records_with_acks_all_can_be_read_at_once(log: Log, topic: Topic)
 
 
 @pytest.mark.system
+@pytest.mark.parametrize("committed", [False, True])
+async def test_another_process_reads_to_the_last_acknowledged_record_without_waiting(
+    log: Log, topic: Topic, master: Server, monkeypatch: pytest.MonkeyPatch, committed: bool
+) -> None:
+    """Only the writer knows the high watermark of its last append. If it is killed, Redis never gets that one."""
+    monkeypatch.setattr(watermark, "STORE_S", 60)
+    async with log_at(master, copies=2) as other:
+        for offset in range(3):
+            assert isinstance(await put(log, topic, acks=-1), Appended)
+            result = await get(other, Read(topic, 0, offset, 1 << 20, committed=committed))
+            assert [batch.base_offset for batch in result.batches] == [offset]
+
+
+async def test_another_process_can_cancel_a_job_as_soon_as_it_is_sent(
+    master: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watermark, "STORE_S", 60)
+    app = RedBroker(master.url, replicas=1)
+    mails = app.queue("mails", value=str, partitions=1)
+    async with app, engine_on(master, replicas=1) as operator:
+        await mails.send("hello")
+        await operator.topics.find("mails")
+        assert await QueueChanges(operator, "mails").cancel("mails:0:0") == "done"
+
+
 async def test_a_replica_stays_in_sync_when_a_new_second_begins(log: Log, topic: Topic) -> None:
     """Redis then reports a lag of -1 for a moment. Two seconds of continuous appends are enough to hit it."""
     end = time.monotonic() + 2.2

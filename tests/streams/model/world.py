@@ -405,9 +405,6 @@ class World(logging.Handler):
         self._before = {name: list(map(len, await self._read(name))) for name in self._outputs}
 
     async def _read(self, topic: str) -> list[list[Record]]:
-        if self._killed:  # it may not have stored the high watermark. Then the first reader confirms the records
-            await read(self._engine, topic)
-            await asyncio.sleep(0.1)
         return await read(self._engine, topic)
 
     async def _describe(self) -> Any:
