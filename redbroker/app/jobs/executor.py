@@ -123,6 +123,7 @@ class JobExecutor:
         process = self._processor.process
         try:
             if self._limiter is not None:
+                await job.confirm_lock()  # a job that is another's by now must not use up a rate
                 permit = await self._limiter.take_permit(job)
                 if permit is None:
                     return

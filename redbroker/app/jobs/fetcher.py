@@ -15,6 +15,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.levels import PriorityOrder
+from redbroker.app.jobs.locked_partition import SEND_INTERVAL_S
 from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
@@ -151,6 +152,9 @@ class JobFetcher:
         executor = self._executor
         prefetch = Prefetch(self._now_s())
         while not is_stopping():
+            if self._locks.is_catching_up:
+                await asyncio.sleep(SEND_INTERVAL_S)
+                continue
             # With Apache Kafka, nothing is prefetched: there, a job that is returned has had an attempt.
             if not self._store.has_only_kafka_apis:
                 prefetch.update(executor.ended_count, self._now_s())
@@ -168,7 +172,8 @@ class JobFetcher:
             async with self._read_lock:
                 may_have_more = False
                 if not self._is_paused:
-                    may_have_more = await self._lock_jobs(max_jobs)
+                    with self._locks.reading():
+                        may_have_more = await self._lock_jobs(max_jobs)
             if may_have_more:
                 prefetch.measured_since_s = self._now_s()
             elif self._is_paused:
@@ -228,8 +233,6 @@ class JobFetcher:
         self._parked_count = 0
         locked_count = 0
         errors = list[KafkaError]()
-        for locked_partition in self._locks.partitions:
-            locked_partition.begin_read()
         # Jobs whose function this process does not know are put back, and wait for another version of the app. They
         # must not block other jobs. So the limit of jobs in flight is raised, and `_prepare_read` prefers new jobs.
         unknown_count = self._processor.unknown_job_count

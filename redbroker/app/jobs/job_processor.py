@@ -205,6 +205,8 @@ class JobProcessor:
             return
         if attempt is not None:
             self._warn_if_cancel_expired(record)
+        if job.is_overdue:
+            await job.confirm_lock()
         context = None
         if handler.needs_context:
             context = Job(record, job.attempt, callee.name)
@@ -248,12 +250,13 @@ class JobProcessor:
 
     def _create_attempt(self, job: LockedJob) -> Attempt:
         """Return the object that stores the state of a job with `result=`, for as long as this process has its lock."""
-
-        def is_overdue() -> bool:
-            return (self._now_s() - job.renewed_s) * 1000 >= self._queue.lock_ms
-
         return Attempt(
-            self._store, self._queue, job.record, job.partition.member_id, job.attempt, is_overdue=is_overdue
+            self._store,
+            self._queue,
+            job.record,
+            job.partition.member_id,
+            job.attempt,
+            is_overdue=lambda: job.is_overdue,
         )
 
     async def _store_result(self, attempt: Attempt, record: ConsumerRecord, result: bytes | None) -> None:

@@ -168,6 +168,11 @@ class Limiter:
         """Wait for a new permit for a job whose permit is spent. It comes before the other jobs of this process."""
         permit = await self._ask(job, name, self._renewals)
         assert permit is not None
+        try:
+            await job.confirm_lock()  # the function begins next, and this process may have stalled while it waited
+        except asyncio.CancelledError:
+            permit.release()
+            raise
         return permit
 
     async def _ask(self, job: LockedJob, name: str, requests: list[Request]) -> Permit | None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.background import cancel_and_wait
@@ -85,6 +85,19 @@ class LockedJob:
         """Whether this process still holds the job: it is neither finished nor lost."""
         return self.partition.jobs.get(self.record.offset) is self
 
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the lock was not renewed in time, so that another process may have the job by now."""
+        return self.partition.now_s() - self.renewed_s >= self.partition.lock_s
+
+    async def confirm_lock(self) -> None:
+        """Renew the lock if it is overdue. Call this in the job's task, which is cancelled if the lock is lost."""
+        if not self.is_overdue:
+            return
+        await self.partition.renew_before_start(self)
+        if not self.is_locked:
+            await asyncio.sleep(0)  # a task that has cancelled itself stops only when it waits
+
     def finish(self, ending: Ending = "accept", delay_ms: int = 0) -> None:
         """Acknowledge the job in the background, unless its lock was lost.
 
@@ -127,11 +140,14 @@ class LockedPartition:
         self.leader_epoch = leader_epoch
         self.member_id = member_id
         self._limits = limits
-        self._clock = clock
+        self.lock_s = limits.lock_ms / 1000
+        self.now_s = clock.now_s
         self._on_lock_lost = on_lock_lost
         self._unacknowledged: dict[int, Outcome] = {}  # finished jobs by offset
         self._acknowledged_since_read: dict[int, Outcome] = {}  # by offset, since `begin_read`
         self._read_count = 0
+        self._is_being_read = False
+        self._late_jobs = set[LockedJob]()  # those in `renew_before_start` that the next read waits for
         self._sent_count = 0  # of the calls for acknowledgements that have succeeded
         self._send_error: KafkaError | None = None  # of the last call
         self._send_task: asyncio.Task[None] | None = None
@@ -142,6 +158,15 @@ class LockedPartition:
     def is_idle(self) -> bool:
         """Whether there is no locked job, and no acknowledgement left."""
         return not self.jobs and self._send_task is None
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether jobs with overdue locks are about to be renewed or acknowledged. Calls that fail do not count."""
+        if self._late_jobs:
+            return True
+        if not self._unacknowledged or self._send_error is not None:
+            return False
+        return self.now_s() - self._oldest_renewal_s >= self.lock_s
 
     def list_due_steps(self) -> list[DueStep]:
         """Return the step `commit` while finished jobs are not acknowledged."""
@@ -157,7 +182,12 @@ class LockedPartition:
         from now on.
         """
         self._read_count += 1
+        self._is_being_read = True
         self._acknowledged_since_read.clear()
+
+    def end_read(self) -> None:
+        """Note that the read that followed `begin_read` has ended."""
+        self._is_being_read = False
 
     def add_job(
         self, record: ConsumerRecord, attempt: int, since_s: float, *, expired: bool, read_began_s: float
@@ -215,11 +245,11 @@ class LockedPartition:
         self.jobs.clear()
         await cancel_and_wait(self._send_task)
 
-    async def renew(self) -> None:
-        """Renew the locks of all jobs. Remove those whose lock is lost, and report them to `on_lock_lost`."""
-        began_s = self._clock.now_s()
-        renewed_jobs = list(self.jobs.values())
-        renewals = merge_acknowledgements(dict.fromkeys(self.jobs, RENEWED))
+    async def renew(self, jobs: Iterable[LockedJob] | None = None) -> None:
+        """Renew the locks of `jobs`, or of all. Remove those whose lock is lost, and report them to `on_lock_lost`."""
+        began_s = self.now_s()
+        renewed_jobs = list(self.jobs.values() if jobs is None else jobs)
+        renewals = merge_acknowledgements({job.record.offset: RENEWED for job in renewed_jobs})
         failed_indexes = await self.share.acknowledge(self.member_id, self._limits, renewals, self.leader_epoch)
         # A range fails if any of its locks is lost. Renew its jobs one by one to find out which.
         single_renewals = []
@@ -236,7 +266,33 @@ class LockedPartition:
                 if job is not None:
                     self._on_lock_lost(job.name, job.task, job.renewed_s, 1)
         for job in renewed_jobs:
-            job.renewed_s = began_s
+            job.renewed_s = max(job.renewed_s, began_s)  # a later renewal may have ended first
+
+    async def renew_before_start(self, job: LockedJob) -> None:
+        """Renew the overdue lock of a job, and return when the job may start, or is lost.
+
+        Failed renewals are repeated, unless the topic is deleted: then no other process can have the job.
+
+        The job also waits for the end of a read. If it blocked the event loop during one, that read would find the
+        locks of this process expired.
+        """
+        backoff = Backoff(RETRY_S, RETRY_S_MAX)
+        self._late_jobs.add(job)
+        try:
+            while job.is_locked and (job.is_overdue or self._is_being_read):
+                if not job.is_overdue:
+                    self._late_jobs.add(job)
+                    await asyncio.sleep(SEND_INTERVAL_S)
+                    continue
+                try:
+                    await self.renew([job])
+                except KafkaError as error:
+                    if error.code in TOPIC_DELETED_CODES:
+                        return
+                    self._late_jobs.discard(job)  # a partition that fails must not hold up the reads of the others
+                    await backoff.sleep()
+        finally:
+            self._late_jobs.discard(job)
 
     async def _send_acknowledgements(self) -> None:
         """Acknowledge finished jobs until none is left. Failed calls are repeated, unless the topic is deleted."""

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.locked_partition import LockedPartition
@@ -119,6 +120,25 @@ class JobLocks:
                     has_failed = True
                 elif isinstance(result, BaseException):
                     raise result
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether overdue locks are about to be renewed or acknowledged.
+
+        A read that came first would find them expired. Their jobs would lose an attempt, or become dead letters.
+        """
+        return any(partition.is_catching_up for partition in self.partitions)
+
+    @contextlib.contextmanager
+    def reading(self) -> Iterator[None]:
+        """Surround a read that locks jobs with `begin_read` and `end_read` of each partition."""
+        for partition in self.partitions:
+            partition.begin_read()
+        try:
+            yield
+        finally:
+            for partition in self.partitions:
+                partition.end_read()
 
     async def flush(self) -> None:
         """Wait until all finished jobs are acknowledged."""
