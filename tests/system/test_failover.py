@@ -52,7 +52,7 @@ def test_with_two_of_three_copies_all_clients_continue_after_a_failover(tmp_path
         nemesis.history.add("planned", "ok")
         nemesis.round(["failover"])
         time.sleep(PLANNED_S + 2)
-        nemesis.history.add("killed", "ok")
+        nemesis.history.add("master-killed", "ok")
         masters = world.masters()
         world.storage.master_of(slot).kill()
         wait_until(lambda: set(world.masters()) - set(masters), 60, "a replica is promoted")
@@ -64,7 +64,7 @@ def test_with_two_of_three_copies_all_clients_continue_after_a_failover(tmp_path
     outcome = run(plan, tmp_path / "history.jsonl", faults)
     assert outcome.valid, (outcome.verdict.findings, outcome.codes)
     at = {op["f"]: op["at"] for op in read_history(outcome.history)}
-    planned = pauses(outcome.history, at["planned"], at["killed"])
+    planned = pauses(outcome.history, at["planned"], at["master-killed"])
     promoted = pauses(outcome.history, at["promoted"], at["over"])
     print(f"planned: {planned}\nafter the promotion: {promoted}")
     assert set(planned) == set(CLIENTS)
