@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from random import Random
 from typing import NamedTuple
 
-from redbroker.base.retry_topics import choose_retry_topic
+from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_topic
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 
 PRINCIPAL = "User:carol"
@@ -49,6 +49,8 @@ def on_group(operations: str, name: str) -> Grants:
 EVERYTHING = on_topics(" ".join(TOPIC_OPERATIONS), *TOPICS, OLD_RETRIES, NEW_RETRIES).union(
     *(on_group(" ".join(GROUP_OPERATIONS), name) for name in (*GROUPS, "a.mailer"))
 )
+NEVER_GRANTED = on_topics(" ".join(TOPIC_OPERATIONS), format_group_retry_topic("a.orders", "a.new", attempt=1))
+"""A rename tries this name if it may not use `NEW_RETRIES`. The prefix of the team would allow it."""
 
 
 def add_included(grants: Iterable[Grant]) -> Grants:
@@ -78,7 +80,8 @@ def build_acls(random: Random, grants: Grants) -> list[AclBinding]:
     """Return ACLs that allow each of these permissions, or allow all with the teams' prefixes and deny the others."""
     if random.random() < 0.5:
         return [_build_acl(grant, PatternType.LITERAL, PermissionType.ALLOW) for grant in grants]
-    acls = [_build_acl(grant, PatternType.LITERAL, PermissionType.DENY) for grant in EVERYTHING - grants]
+    denied = (EVERYTHING - grants) | NEVER_GRANTED
+    acls = [_build_acl(grant, PatternType.LITERAL, PermissionType.DENY) for grant in denied]
     for kind in ("topic", "group"):
         prefixes = [Grant("all", kind, "a."), Grant("all", kind, "b.")]
         acls += [_build_acl(prefix, PatternType.PREFIXED, PermissionType.ALLOW) for prefix in prefixes]
