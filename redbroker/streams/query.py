@@ -21,9 +21,8 @@ from redbroker.engine.streams.applications import Applications
 from redbroker.streams.description import PRIVATE, Application, read_application
 from redbroker.streams.stores.key_window import decode_windows
 from redbroker.streams.stores.store import TIME
-from redbroker.streams.values.own_types import get_partitioning_bytes
 from redbroker.streams.values.serdes import BYTES, Serde
-from redbroker.streams.values.windowed_key import WindowedKey, make_windowed_serde
+from redbroker.streams.values.windowed_key import WindowedKey, get_partitioning_bytes, make_windowed_serde
 from redbroker.streams.windows import make_window_end_function
 from redbroker.wire.partitioner import choose_partition
 

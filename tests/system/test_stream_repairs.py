@@ -341,3 +341,24 @@ async def test_parts_are_counted_and_give_no_advice_to_dismiss_the_letter_of_a_h
             selection = Selection(FIRST, corrected=corrected)
             findings = await check_resend(cluster, cluster.get_topics()["dead"], selection, may_read=lambda _: True)
             assert any("handler.dlq" in note for note in findings.notes) == bool(corrected)
+
+
+async def test_a_result_without_an_original_returns_to_the_row_of_its_key(app: RedBroker) -> None:
+    wrong = {"all"}
+    windows = app.stream("in", partitions=4, dlq="dead").group_by_key().windowed_by(tumbling("1m")).final()
+    by_digit = windows.count().group_by(lambda window, count: int(window.key))
+    by_digit.aggregate(int, lambda count, total: total + count // (not wrong), store="totals")
+    now_ms = int(time.time() * 1000)
+
+    async def send_to_each_key(minutes_ago: int) -> None:
+        for digit in range(8):
+            await app.send("in", 1, key=str(digit), timestamp_ms=now_ms - minutes_ago * 60_000)
+        await asyncio.sleep(SETTLE_S)
+
+    async with app:
+        await send_to_each_key(minutes_ago=9)
+        await send_to_each_key(minutes_ago=6)
+        wrong.clear()
+        await send_to_each_key(minutes_ago=0)
+        assert (await resend_and_settle(app, Selection())).sent.total() == 8
+        assert [total async for _, total in app.query("totals").items()] == [2] * 8

@@ -6,7 +6,7 @@ import zlib
 from typing import TYPE_CHECKING
 
 from redbroker.base.retry_topics import RESUME_PARTITION_HEADER
-from redbroker.streams.values.windowed_key import remove_type_name
+from redbroker.streams.values.windowed_key import get_partitioning_bytes
 from redbroker.wire.partitioner import choose_partition
 
 if TYPE_CHECKING:
@@ -36,11 +36,15 @@ def explain_other_partition(dead_letter: DeadLetter, topic: Topic | None) -> str
 
 
 def _is_placed_by_key(dead_letter: DeadLetter, topic: Topic) -> bool:
-    """Return whether the hash of Java and RedBroker, or that of librdkafka, gives the record's original partition."""
+    """Return whether the hash of Java and RedBroker, of librdkafka, or of streams gives the original partition."""
     key = dead_letter.record.key
     if not key:
         return False
-    hashed_partitions = (choose_partition(key, topic.partitions), zlib.crc32(key) % topic.partitions)
+    hashed_partitions = (
+        choose_partition(key, topic.partitions),
+        zlib.crc32(key) % topic.partitions,
+        _hash_as_internal_topics_do(key, topic),
+    )
     return dead_letter.history.partition in hashed_partitions
 
 
@@ -49,6 +53,13 @@ def _find_partition_of_part(part: DeadLetter, topic: Topic) -> int | None:
     named = bytes(dict(part.record.headers).get(RESUME_PARTITION_HEADER) or b"")
     if named.isdigit() and len(named) < 10 and int(named) < topic.partitions:
         return int(named)
-    # A dead letter of 0.8 does not name the partition. The name of its key's type does not count for the hash.
-    key = remove_type_name(part.record.key and bytes(part.record.key))
-    return choose_partition(key, topic.partitions) if key else None
+    # A dead letter of 0.8 does not name the partition.
+    return _hash_as_internal_topics_do(part.record.key, topic) if part.record.key else None
+
+
+def _hash_as_internal_topics_do(key: bytes, topic: Topic) -> int | None:
+    """Return the partition of a key without the name of its type. None if it only begins like such a key."""
+    try:
+        return choose_partition(get_partitioning_bytes(bytes(key)), topic.partitions)
+    except ValueError:
+        return None

@@ -376,10 +376,7 @@ def find_obstacle(dead_letter: DeadLetter, selection: Selection) -> str:
         return "it has no copy of its record. Fix: set errors.deadletterqueue.copy.record.enable=true for the group"
     # No topic name has a colon, so such an origin names an operation of a stream application.
     if ":" in origin:
-        return (
-            f"it comes from the operation {origin}, and not from a topic. Fix: send a new record with its content, or"
-            " reset the application. Then dismiss the dead letter"
-        )
+        return f"it comes from the operation {origin}, and not from a topic"
     reason_to_keep = dict(record.headers).get(KEPT_HEADER)
     if reason_to_keep and not selection.again:
         reason = bytes(reason_to_keep).decode(errors="replace")

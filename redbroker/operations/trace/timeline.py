@@ -73,7 +73,8 @@ async def build_timeline(cluster: Cluster, search: Search, *, may_read: Callable
         notes.append(
             f"A result of {group} has failed, for example in a window or a join. The record that has caused it seems"
             f" done, because the dead letter does not name it. See `redbroker dlq show {letter.topic}"
-            f" {letter.partition}:{letter.offset}`."
+            f" {letter.partition}:{letter.offset}`. It cannot always be resent: then send a new record, or reset the"
+            " application, and dismiss it."
         )
     if not evidence.reads_all_topics:
         notes.append(HIDDEN_TOPICS_NOTE)

@@ -19,7 +19,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine.log.compression import AutoCompression, build_compressed_batch
 from redbroker.streams.outputs.ahead import count_bytes
 from redbroker.streams.outputs.delivery import SEQUENCE_MODULUS, TopicMissing
-from redbroker.streams.values.own_types import get_partitioning_bytes
+from redbroker.streams.values.windowed_key import get_partitioning_bytes
 from redbroker.wire.partitioner import choose_partition
 from redbroker.wire.record_set import encode_columns
 from redbroker.wire.records import build_batch_from_payload

@@ -35,7 +35,6 @@ from redbroker.streams.values.stored_fields import ChangedClass, add_class_check
 from redbroker.streams.values.windowed_key import (
     TYPE_MARK,
     WindowedKey,
-    extract_inner_key,
     make_windowed_serde,
     remove_type_name,
 )
@@ -473,14 +472,3 @@ def find_names_in_code(code: CodeType) -> Iterator[str]:
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
             yield from find_names_in_code(constant)
-
-
-def get_partitioning_bytes(key: bytes) -> bytes:
-    """Return the part of an encoded key that decides its partition, for keys of stores and internal topics.
-
-    Such a key can begin with the name of its type. That prefix is removed, so the key gets the same partition as in an
-    ordinary topic. Of a `WindowedKey`, start and end are removed, too, so all windows of a key share a partition.
-    """
-    if key.startswith(TYPE_MARK + b"WindowedKey:"):
-        key = extract_inner_key(remove_type_name(key)) or b""
-    return remove_type_name(key) or b""

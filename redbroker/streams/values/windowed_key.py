@@ -73,3 +73,14 @@ def remove_type_name(key: bytes | None) -> bytes | None:
 def extract_inner_key(encoded: bytes | None) -> bytes | None:
     """Return the key within an encoded `WindowedKey`, which is `key@start/end`."""
     return None if encoded is None else encoded[: encoded.rindex(b"@")]
+
+
+def get_partitioning_bytes(key: bytes) -> bytes:
+    """Return the part of an encoded key that decides its partition, for keys of stores and internal topics.
+
+    Such a key can begin with the name of its type. That prefix is removed, so the key gets the same partition as in an
+    ordinary topic. Of a `WindowedKey`, start and end are removed, too, so all windows of a key share a partition.
+    """
+    if key.startswith(TYPE_MARK + b"WindowedKey:"):
+        key = extract_inner_key(remove_type_name(key)) or b""
+    return remove_type_name(key) or b""
