@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -44,6 +45,13 @@ def test_an_unknown_part_is_an_error(tmp_path: Path) -> None:
     done = release(tmp_path, "clients", "fault")
     assert (done.returncode, done.stdout) == (2, "")
     assert "no part fault; fix: choose from long clients" in done.stderr
+
+
+def test_the_tests_that_the_part_servers_names_exist() -> None:
+    named_tests = re.findall(r'"(tests/\S+\.py)::(\w+)', (ROOT / ".ci" / "servers").read_text())
+    assert len(named_tests) == 2
+    for path, name in named_tests:
+        assert f"def {name}(" in (ROOT / path).read_text()
 
 
 def test_faults_do_not_begin_if_a_tool_for_some_is_missing(tmp_path: Path) -> None:
