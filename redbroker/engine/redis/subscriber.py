@@ -2,7 +2,7 @@
 
     SSUBSCRIBE c  ->  ["ssubscribe", c, n]      confirmed
                   ->  -MOVED …                  rejected: another node serves the channel's slot
-                      ["smessage", c, payload]  a message
+                      ["smessage", c, payload]  a message; Redis 7.0.0 calls it "message"
                       ["sunsubscribe", c, n]    not requested: the slot has moved
     PING          ->  ["pong", ""]              sent every `PING_S` or less often, to detect a node that hangs
 
@@ -137,7 +137,7 @@ class Subscriber(Owner):
         if not isinstance(reply, list):
             return
         reply_type = reply[0]
-        if reply_type == b"smessage":
+        if reply_type in (b"smessage", b"message"):
             _, channel, message = reply
             self._listener.received(channel, message)
         elif reply_type in (b"ssubscribe", b"sunsubscribe"):

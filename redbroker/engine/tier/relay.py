@@ -47,6 +47,8 @@ log = logging.getLogger(__name__)
 
 ASK_AGAIN_S = 2.0
 WAIT_S = 30.0
+DRAIN_S_MAX = 300.0
+"""How long the responses that are on their way may take on a slow link."""
 AT_ONCE = 3
 """How many requests a process has on their way at the same time."""
 PIECE_BYTES = 1280 * 1024
@@ -171,7 +173,7 @@ class RelayedTier(SearchedTier):
 
         A request is repeated only after this, so that large responses do not pile up in Redis on a slow link. To find
         out, this process publishes an empty response (an echo) to its own channel, which arrives after all earlier
-        messages. Return earlier if `response` arrives.
+        messages. Return earlier if `response` arrives. Raises KafkaError after `DRAIN_S_MAX`.
         """
         subscription = self._notifications.get_subscription(self._channel)
         token = secrets.token_hex(8).encode()
@@ -180,12 +182,18 @@ class RelayedTier(SearchedTier):
         try:
             empty_response = token + b" 0 "  # `<token> <size> <piece>`
             await self._storage.call(self._channel, "SPUBLISH", self._channel, empty_response)
-            while subscription and subscription == self._notifications.get_subscription(self._channel):
+            for _ in range(int(DRAIN_S_MAX / ASK_AGAIN_S)):
+                if not subscription or subscription != self._notifications.get_subscription(self._channel):
+                    return
                 done, _ = await asyncio.wait([response, echo], timeout=ASK_AGAIN_S, return_when=asyncio.FIRST_COMPLETED)
                 if done:
                     return
         finally:
             del self._echoes[token]
+        raise KafkaError(
+            ErrorCode.KAFKA_STORAGE_ERROR,
+            f"Records from the bucket cannot arrive: Redis has delivered no message for {DRAIN_S_MAX:.0f} s.",
+        )
 
     def _format_request(self, partition: Partition, token: str, offset: int, nbytes: int, position: int) -> str:
         """Return the message that asks workers for the piece of a response that begins at `position`."""

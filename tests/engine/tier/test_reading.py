@@ -135,6 +135,19 @@ async def test_an_app_gets_an_error_if_no_worker_can_read_the_bucket(engine: Eng
         assert "start a worker with the setting tier_url" in result.message
 
 
+async def test_an_app_gets_an_error_if_redis_delivers_no_messages(
+    engine: Engine, valkey: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    topic = await copied_topic(engine, 20)
+    monkeypatch.setattr(relay, "ASK_AGAIN_S", 0.05)
+    monkeypatch.setattr(relay, "DRAIN_S_MAX", 0.2)
+    monkeypatch.setattr(relay.RelayedTier, "_handle_response", lambda self, message: None)
+    async with Engine.open(engine.settings.model_copy(update={"storage_url": valkey.url, "tier_url": None})) as app:
+        [result] = await asyncio.wait_for(app.log.read([Read(topic, 0, 0, 1_000)], max_bytes=1_000), 30)
+        assert isinstance(result, KafkaError)
+        assert "Redis has delivered no message" in result.message
+
+
 async def test_a_long_head_needs_a_second_read_and_must_be_complete(engine: Engine) -> None:
     await copied_topic(engine, 30)
     bucket = engine.tier.bucket
