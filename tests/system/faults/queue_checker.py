@@ -109,11 +109,16 @@ class Job:
         delivery.held = True
         if kind == "renew":
             # As in Kafka, a lock belongs to a member. If that has got the job again, it has renewed the later lock.
-            own = [each for each in self.deliveries if each.by == delivery.by and each.at <= at]
-            renewed = max(own, key=lambda each: each.at)
+            renewed = self._find_newest_delivery(delivery.by, until=at)
             renewed.lock_end = max(renewed.lock_end, delivery.asked + LOCK_S)
         elif kind == "accept":
             self.accepts.append((delivery.by, at))
+
+    def _find_newest_delivery(self, member: str, until: float) -> Delivery:
+        """Return the last delivery that a member has got up to this time."""
+        of_member = [delivery for delivery in self.deliveries if delivery.by == member]
+        received = [delivery for delivery in of_member if delivery.at <= until]
+        return max(received, key=lambda delivery: delivery.at)
 
     def infer_lock_ends(self, ready_s: float) -> None:
         """Set each unknown `lock_end` to the earliest possible time. No member could get the job before `ready_s`."""
