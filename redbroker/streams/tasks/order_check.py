@@ -3,7 +3,8 @@
     partition 0   result 12:00 ── result 12:01 ──────────────────► process, to_table or ttl
     partition 1   (no records) ────────────────── result 12:00 ──┘
 
-Such a result is still processed. With `strict_order`, the quiet partition sends it in time (`deadlines.py`).
+Such a result is still processed. With `strict_order`, the quiet partition sends it in time (`deadlines.py`). The check
+runs then too: a producer that is behind can still cause a result whose time has passed.
 """
 
 from __future__ import annotations
@@ -99,7 +100,8 @@ class OrderCheck:
             ("out_of_order", self._node.name),
             "A record with the time %s reached %s out of order, which can change its results. Such records are"
             " processed, and counted as out_of_order. Fix: if a partition without records has held it back, and the"
-            " order matters, use RedBroker(…, strict_order=True), with enough grace for your slowest producer.",
+            " order matters, use RedBroker(…, strict_order=True), with enough grace for your slowest producer. If you"
+            " already do, a producer is behind, or the record was held back before you set the option.",
             format_time(time_ms),
             self._node.name,
         )

@@ -47,7 +47,7 @@ class Upstream:
     `in_flight_ms` is how long a live record may need from its producer to its topic. A task that follows the shared
     time stays so far behind the clock, so that such records are not late.
 
-    overtakable   the operations that can get held results out of order, because the senders do not follow for them
+    overtakable   the operations that can get held results out of order
     """
 
     def __init__(
@@ -66,7 +66,7 @@ class Upstream:
         self._in_flight_ms = in_flight_ms
         self._timing = Timing(subtopologies)
         self._deadlines = find_deadlines(self._timing, strict_order=strict_order)
-        self.overtakable = set() if strict_order else find_overtakable(self._timing)
+        self.overtakable = find_overtakable(self._timing)
         self._awaited_topics: set[str] = set()  # internal topics whose readers wait for the slowest sender
         for subtopology in subtopologies:
             self._awaited_topics |= {source.topic for source in subtopology.sources if source.is_awaited}

@@ -157,6 +157,28 @@ async def test_a_table_has_the_latest_result_or_counts_the_older_one(
     assert len(list_order_warnings(caplog)) == int(not strict_order)
 
 
+@pytest.mark.parametrize("strict_order", [False, True])
+async def test_the_timer_of_a_producer_that_is_behind_is_counted(
+    caplog: pytest.LogCaptureFixture, strict_order: bool
+) -> None:
+    def set_timer(amount: int, ctx: Any) -> None:
+        ctx.set_timer(ctx.timestamp_ms + 10 * MINUTE_MS)
+
+    def forward_key(key: str, ctx: Any) -> None:
+        ctx.forward(key)
+
+    app = RedBroker(application_id="test", strict_order=strict_order)
+    reminders = app.stream("sales", partitions=2).process(set_timer, on_timer=forward_key, store="timers")
+    reminders.select_key(lambda key: "all").to_table(store="latest")
+    async with app.test() as t:
+        start_ms = t.clock.now_ms() - 3_600_000
+        for key, minute in (BUSY, 12), (BUSY, 30), (BEHIND, 5), (BEHIND, 32):
+            await t.send("sales", 1, key=key, timestamp_ms=start_ms + minute * MINUTE_MS)
+        assert await app.query("latest").get("all") == BEHIND
+        assert count_events(app, "out_of_order") == 1
+    assert len(list_order_warnings(caplog)) == 1
+
+
 @pytest.mark.parametrize("windows", [tumbling("1m"), hopping("2m", "1m"), session("10s")], ids=repr)
 async def test_results_of_one_partition_are_not_out_of_order(app: RedBroker, windows: Any) -> None:
     counts = app.stream("sales", partitions=2).group_by_key().windowed_by(windows).final().count()
