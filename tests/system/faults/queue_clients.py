@@ -23,6 +23,7 @@ from typing import Any, Literal
 
 from redbroker import Job, RedBroker, Retry
 from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Bounds
 from redbroker.engine.metadata.topic import Topic
@@ -109,7 +110,10 @@ def engine_of(place: Place) -> AbstractAsyncContextManager[Any]:
 
 
 async def one_delayed(place: Place, engine: Any, topic: Topic, partition: int) -> None:
-    """One job, and its lines in the history."""
+    """One job, and its lines in the history.
+
+    As in the SDK, the deadline also ends a call that still waits to be sent: Redis knows an id only for two minutes.
+    """
     (value,) = place.next_values(partition)
     log = place.log(partition)
     delay_s = random.uniform(*random.choice(DELAYS_S))
@@ -126,9 +130,13 @@ async def one_delayed(place: Place, engine: Any, topic: Topic, partition: int) -
     again = random.random() < REPEATED
     while True:
         try:
-            stored = await add() == id
+            async with timeout(deadline - time.monotonic()):
+                stored = await add() == id
+        except TimeoutError:
+            place.history.add("send", "info", log=log, values=[value], error="no reply in time")
+            return
         except KafkaError as error:
-            if time.monotonic() > deadline or not error.retriable:
+            if not error.retriable:
                 place.history.add("send", "info", log=log, values=[value], error=str(error))
                 return
             await asyncio.sleep(RETRY_S)
