@@ -141,7 +141,7 @@ def _check_partition_counts(topology: Topology, partition_counts: Mapping[str, i
             numbers = ", ".join(f"{name} has {count}" for name, count in joined_counts.items())
             raise build_topology_error(
                 f"joined topics need equal numbers of partitions, but {numbers}. Fix: call .repartition() on one"
-                " of the streams, so that it gets as many as the other"
+                " side, so that it gets as many as the other. For a table, use app.stream(…).repartition().to_table()"
             )
     return [
         f"{topic} keeps its {partition_counts[topic]} partitions. It gets {declared_count} when the app is reset."
