@@ -470,6 +470,10 @@ class TaskKeys(_StoreNames):
         """Return the key of the hash with the keys of which a partial copy knows that they have no row."""
         return self.store(name) + b":absent"
 
+    def initial(self, name: str) -> bytes:
+        """Return the key of the hash with the rows that a table had before their first changes went to this copy."""
+        return self.store(name) + b":initial"
+
     def replaced(self, name: str) -> bytes:
         """Return the key of the hash with the rows that a table has replaced lately."""
         return self.store(name) + b":replaced"

@@ -52,7 +52,7 @@ class TaskContext(Protocol):
         """Return the store of this task's copy of the table with this node name; None if the task has no copy of it."""
 
     def open_other_task(self, subtopology: Any) -> TaskContext:
-        """Return a context whose views read what the task of this partition in another `Subtopology` has committed."""
+        """Return a context whose views read what the task of this partition in a `Subtopology` has committed."""
 
     def report_failed_timer(self, store: str, key: Any, state: Any, error: Exception) -> None:
         """Handle an error of an `on_timer` function, as the `on_failure` setting of the source topics says.

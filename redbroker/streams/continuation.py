@@ -242,9 +242,9 @@ def _describe_partial_copy(application_id: str, copy: StatefulNode) -> str:
     """Return the warning for a copy that fetches the rows from before it was added."""
     tables = _join_names(map(repr, copy.arguments["copy_of"]))
     return (
-        f"The copy {copy.name!r} lacks the older rows of {tables}, and fetches each at its first use. With lag, that"
-        " row can be too new for a moment. If a process of the previous version changes it later, the copy keeps it"
-        f" until its next change. Fix: `redbroker streams reset {application_id}`."
+        f"The copy {copy.name!r} lacks the older rows of {tables}, and fetches each at its first use. If a"
+        " process of the previous version changes a row, the copy can miss that until the next change of the row."
+        f" Fix: `redbroker streams reset {application_id}`."
     )
 
 

@@ -10,7 +10,7 @@ from redbroker.streams.flow import Flow
 from redbroker.streams.joined_windows import compute_copy_retention_ms
 from redbroker.streams.nodes import StoreFormat
 from redbroker.streams.operators.early_responses import Numbering, OrderedResponses
-from redbroker.streams.operators.partial_copy import FetchingView, PartialCopy
+from redbroker.streams.operators.partial_copy import CopiedTable
 from redbroker.streams.operators.table_source import TableSource
 from redbroker.streams.operators.window_copy import WindowCopy
 from redbroker.streams.stores.view import StoredView
@@ -26,27 +26,18 @@ if TYPE_CHECKING:
 
 def make_copy_operator(task: TaskContext, copy: Node, table: Flow[Any, Any], *, with_old: bool) -> Operator:
     """Create the operator of the node `copy`, which stores the rows of `table` for as long as the table has them."""
-    if "is_partial" in copy.arguments:
-        return PartialCopy(task, copy.name, table._key, table._value, with_old)
     kept_ms = compute_copy_retention_ms(copy, table._app.topology.nodes)
     if kept_ms is None:
         return TableSource(task, copy.name, table._key, table._value, with_old)
     return WindowCopy(task, copy.name, table._key, table._value, with_old, kept_ms)
 
 
-def make_fetching_view(
-    task: TaskContext, copy: Node, view: View, table: Flow[Any, Any], make_table_view: Callable[[TaskContext], View]
-) -> View:
-    """Wrap the `view` of a partial copy, so that it fetches older rows from the task that has the `table`."""
+def make_copied_table(
+    task: TaskContext, copy: Node, table: Flow[Any, Any], make_view: Callable[[TaskContext], View]
+) -> CopiedTable:
+    """Return the object with which a task reads `table` for its partial `copy`. `make_view` is that of the table."""
     sender = next(part for part in table._app.topology.subtopologies() if table._node in part.nodes)
-    return FetchingView(
-        task=task,
-        store=copy.name,
-        key=table._key,
-        value=table._value,
-        view=view,
-        open_original=lambda: make_table_view(task.open_other_task(sender)),
-    )
+    return CopiedTable(copy.name, table._key, table._value, lambda: task.open_other_task(sender), make_view)
 
 
 @dataclass

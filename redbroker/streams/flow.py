@@ -88,7 +88,13 @@ class Flow(Generic[K, V]):
         return topology.add(node)
 
     def _send_to_internal_topic(
-        self, label: str, key: Serde, value: Serde, *, partitions: int | Node | None = None, sink: type[Sink] = Sink
+        self,
+        label: str,
+        key: Serde,
+        value: Serde,
+        *,
+        partitions: int | Node | None = None,
+        sink: Callable[..., Operator] = Sink,
     ) -> str:
         """Add a sink that sends all records to a new internal topic, and return the topic's name.
 
@@ -111,9 +117,9 @@ class Flow(Generic[K, V]):
         """Add the nodes that bring these records to another subtopology, and return the last one: `Node.add_copy`."""
         return self._send_to_copy_topic(label, is_table=False)
 
-    def _send_to_copy_topic(self, label: str, *, is_table: bool) -> Node:
+    def _send_to_copy_topic(self, label: str, *, is_table: bool, sink: Callable[..., Operator] = CopySink) -> Node:
         """Add an internal topic that gets all records in the partitions that they have now. Return its source node."""
-        topic = self._send_to_internal_topic(label, self._key, self._value, partitions=self._node, sink=CopySink)
+        topic = self._send_to_internal_topic(label, self._key, self._value, partitions=self._node, sink=sink)
         return add_source(self._app, topic, self._key, self._value, name=label, internal=True, is_table=is_table)
 
 

@@ -92,7 +92,7 @@ class _Comparison:
     def _find_readers_of_old_rows(self) -> set[Node]:
         """Return the nodes that need the true previous row with each change, because stored state depends on it.
 
-        A partial copy does not know that row at the first change of a key. New state has never got it.
+        A partial copy can miss the changes that processes of the previous version make. Such state would stay wrong.
         """
         sinks = self._topology._get_sinks_by_source()
         feeding_state: set[Node] = set()

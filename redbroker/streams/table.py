@@ -10,13 +10,14 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast, overload
 
 from redbroker.base.durations import Span
-from redbroker.streams.copied_rows import ReferringRows, make_copy_operator, make_fetching_view
+from redbroker.streams.copied_rows import ReferringRows, make_copied_table, make_copy_operator
 from redbroker.streams.flow import App, Flow, K, MakeOperator, New, Result, V, add_source
 from redbroker.streams.functions import adapt_to_key, call_for_each_row, check_initial, warn_if_return_missing
 from redbroker.streams.joins import How, check_join_arguments
 from redbroker.streams.lookups import TableStore, is_looked_up
 from redbroker.streams.nodes import Delay, Node, StoreFormat, build_topology_error
 from redbroker.streams.operator import Operator, Transform
+from redbroker.streams.operators.copy_sink import CopySink
 from redbroker.streams.operators.diamond_join import DiamondJoin
 from redbroker.streams.operators.expiry import Expiring
 from redbroker.streams.operators.foreign_key import (
@@ -28,6 +29,7 @@ from redbroker.streams.operators.foreign_key import (
     make_response_serde,
     make_subscriber,
 )
+from redbroker.streams.operators.partial_copy import FetchingView, PartialCopy, PartialCopySink
 from redbroker.streams.operators.replacing import Replacing, ReplacingView
 from redbroker.streams.operators.table_aggregate import TableAggregate, make_change_serde, make_regrouper
 from redbroker.streams.operators.table_join import JoinedView, RowJoiner, TableJoin
@@ -273,7 +275,7 @@ class Table(Flow[K, V]):
         copy = self._copies[store]
         view = copy.view(task)
         if "is_partial" in copy._node.arguments:
-            return make_fetching_view(task, copy._node, view, self, self._make_view)
+            return FetchingView(task, make_copied_table(task, copy._node, self, self._make_view), view)
         return view
 
     def readable(self) -> Table[K, V]:
@@ -311,12 +313,21 @@ class Table(Flow[K, V]):
         ttl_ms = self._node.arguments.get("ttl")
         # A versioned table passes on only its latest rows, so a copy of its history needs the records before it.
         sender = self._node if history_ms is None else self._node.parents[0]
-        source = Flow(self._app, sender, key, value)._send_to_copy_topic(label, is_table=True)
+
+        def make_sink(task: TaskContext, topic: str, key: Serde, value: Serde, *, internal: bool) -> Operator:
+            if "is_partial" in copy._node.arguments:
+                return PartialCopySink(task, topic, make_copied_table(task, copy._node, self, self._make_view))
+            return CopySink(task, topic, key, value, internal=internal)
+
+        source = Flow(self._app, sender, key, value)._send_to_copy_topic(label, is_table=True, sink=make_sink)
         records: Flow[K, V] = Flow(self._app, source, key, value)
 
         def make(task: TaskContext) -> Operator:
+            if "is_partial" in copy._node.arguments:
+                return PartialCopy(task, make_copied_table(task, copy._node, self, self._make_view), self.with_old)
             return make_copy_operator(task, copy._node, self, with_old=self.with_old)
 
+        copy: Table[K, V]
         if history_ms is None:
             copy = add_stored_table(records, "table", make, value, store=label, hidden_after_ms=ttl_ms)
         else:

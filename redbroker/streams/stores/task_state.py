@@ -86,6 +86,11 @@ class TaskState:
         key = self._keys.absent(name)
         return self._get_or_create(Store, key, lambda: Store(self._reads, key, is_new=self._is_new))
 
+    def get_initial_rows(self, name: str) -> Store:
+        """Return the rows that a table of this task had before their first changes went to this partial copy."""
+        key = self._keys.initial(name)
+        return self._get_or_create(Store, key, lambda: Store(self._reads, key, is_new=self._is_new))
+
     def get_references(self, name: str) -> References:
         """Return the store of a foreign-key join that knows which rows refer to each foreign key."""
         get_redis_key = partial(self._keys.references, name)

@@ -10,6 +10,8 @@ from redbroker.engine.keys import TaskKeys
 from redbroker.streams.batch_size import BatchSize
 from redbroker.streams.stores.task_state import TaskState
 from redbroker.streams.tasks.dead_letters import DeadLetters
+from redbroker.streams.tasks.left_out import LeftOut
+from redbroker.streams.tasks.left_rows import LEFT_OUT_STORE, LeftOutRows
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -20,7 +22,6 @@ if TYPE_CHECKING:
     from redbroker.streams.outputs.outputs import Outputs
     from redbroker.streams.stream_time import StreamTime
     from redbroker.streams.tasks.inputs import Inputs
-    from redbroker.streams.tasks.left_out import LeftOut
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -61,7 +62,7 @@ class OperatorContext:
         return None
 
     def open_other_task(self, subtopology: Subtopology) -> OperatorContext:
-        """Return a context whose views read what the task of this partition in another subtopology has committed.
+        """Return a context whose views read what the task of this partition in a subtopology has committed.
 
         Its stores remember what they have read, so use it for one read only. They are part of no commit.
         """
@@ -70,6 +71,9 @@ class OperatorContext:
         other = copy(self)
         other.subtopology = subtopology
         other.state = TaskState(self.reads, keys, {}, self.time, is_new=False)
+        left_out_rows = LeftOutRows(other.state.get_store(LEFT_OUT_STORE), subtopology)
+        left_out_rows.are_possible = True  # their count is not read yet
+        other.left_out = LeftOut(self.failures, left_out_rows)
         return other
 
     def report_failed_timer(self, store: str, key: Any, state: Any, error: Exception) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -36,6 +37,10 @@ def triple(value: int) -> int:
 
 def is_odd(value: int) -> bool:
     return value % 2 == 1
+
+
+def keep_odd(rows: Rows) -> Rows:
+    return {key: row for key, row in rows.items() if is_odd(row)}
 
 
 def join_rows(left: Rows, right: Rows, how: str = "inner") -> Rows:
@@ -134,6 +139,95 @@ async def test_an_added_join_has_the_rows_of_the_query(
             for key in viewed_keys:
                 assert await app.query("viewed-rows").get(key) == expected.get(key, 0)
     assert caplog.text.count("fetches each at its first use") == 3
+
+
+@pytest.mark.parametrize("seed", [*range(6), *in_long(*range(6, 96))])
+async def test_an_added_join_sends_each_change_of_the_query(valkey: Server, seed: int) -> None:
+    """A reader that has the rows of the query from before the deployment keeps them right with the join's changes."""
+    generator = random.Random(seed)
+    sides = SIDES[seed % len(SIDES)]
+    how = HOWS[seed % len(HOWS)]
+    filtered = generator.sample([*sides, "added"], generator.randrange(1, 3))
+    rows = await fill(build_app(valkey.url)[0])
+
+    def query() -> Rows:
+        tables = query_tables(rows)
+        left_rows, right_rows = (keep_odd(tables[name]) if name in filtered else tables[name] for name in sides)
+        joined_rows = join_rows(left_rows, right_rows, how)
+        return keep_odd(joined_rows) if "added" in filtered else joined_rows
+
+    received: dict[str, int | None] = dict(query())
+    for _ in range(2):
+        app, tables = build_app(valkey.url)
+        left, right = (tables[name].filter(is_odd) if name in filtered else tables[name] for name in sides)
+        joined = left.join(right, pair, how=how, name="added")
+        if "added" in filtered:
+            joined = joined.filter(is_odd)
+        joined.to_stream().peek(lambda key, row: received.update({key: row}))
+        async with app:
+            for _ in range(3):
+                for _ in range(generator.randrange(1, 6)):
+                    await change_row(app, rows, generator)
+                await until_settled(app)
+                assert {key: row for key, row in received.items() if row is not None} == query()
+
+
+@pytest.mark.parametrize("is_delayed", [False, True])
+async def test_a_stream_with_lag_gets_the_rows_of_its_time(valkey: Server, is_delayed: bool) -> None:
+    seen: dict[str, int] = {}
+
+    def build(*, with_lookup: bool) -> RedBroker:
+        app, tables = build_app(valkey.url)
+        tables["first"].join(tables["a"], pair, name="added").to("pairs")
+        if with_lookup:
+            clicks = app.stream("clicks", partitions=2)
+            if is_delayed:  # a click without a partner comes after the changes of its row
+                others = app.stream("others", partitions=2)
+                clicks = clicks.join(others, lambda click, other: click, how="left", within="5s", name="waited")
+            looked_up = clicks.join(tables["a"], lambda click, row: row or 0, how="left", name="looked-up")
+            looked_up.peek(lambda key, row: seen.update({key: row}))
+        return app
+
+    rows = await fill(build_app(valkey.url)[0])
+    async with build(with_lookup=False) as app:
+        await until_settled(app)
+    producer = RedBroker(valkey.url)
+    producer.topic("others", key=str, value=int, partitions=2)
+    async with producer:
+        await asyncio.sleep(1)
+        for key in KEYS:
+            await producer.send("clicks", 1, key=key)
+        await asyncio.sleep(1)
+        for index, key in enumerate(KEYS):
+            await producer.send("a", None if index % 2 else 1, key=key)
+        await asyncio.sleep(60)
+        for partition in range(2):  # this ends the wait of the clicks
+            await producer.send("others", 1, key="last", partition=partition)
+    async with build(with_lookup=True) as app:
+        await until_settled(app)
+    assert seen == rows["a"]
+
+
+async def test_a_row_for_which_an_earlier_join_has_failed_can_be_corrected(valkey: Server) -> None:
+    def build(*, with_join: bool) -> RedBroker:
+        app, tables = build_app(valkey.url)
+        divisors = app.table("divisors", partitions=2, on_failure="skip")
+        dividends = app.table("dividends", partitions=2, on_failure="skip")
+        divided = dividends.join(divisors, lambda dividend, divisor: dividend // divisor, name="divided")
+        if with_join:
+            tables["first"].join(divided, lambda row, quotient: quotient, name="added", store="results")
+        return app
+
+    await fill(build(with_join=False))
+    async with build(with_join=False) as app:
+        await app.send("divisors", 0, key="k0")
+        await until_settled(app)
+        await app.send("dividends", 6, key="k0")  # both rows are stored, and their result is left out
+        await until_settled(app)
+    async with build(with_join=True) as app:
+        await app.send("divisors", 2, key="k0")
+        await until_settled(app)
+        assert await read_store(app, "results") == {"k0": 3}
 
 
 @pytest.mark.parametrize(("left", "right"), [("a", "first"), ("first", "a")])
