@@ -23,7 +23,18 @@ from tests.support.command import command
 from tests.support.repetitions import in_long
 from tests.support.servers import Server, redis_binary
 from tests.support.worker import response_of
-from tests.system.stored import labels, limits, losses, mailing, outbox_marks, repairs, resets, routes, streams_group
+from tests.system.stored import (
+    labels,
+    limits,
+    losses,
+    mailing,
+    outbox_marks,
+    repairs,
+    resets,
+    routes,
+    seats,
+    streams_group,
+)
 from tests.system.stored.cluster import GROUPS, TOPICS, YEAR_2020_MS, a_worker, read_audit, until_forgotten
 from tests.system.stored.fixture import FIXTURES, a_folder, commands_of, finish, make, read, unpack
 
@@ -155,10 +166,12 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
     with a_folder() as folder:
         facts = unpack(archive, folder)
         commands = commands_of(folder).read_bytes()
-    assert [name for name in (*routes.STORED_NAMES, *limits.STORED_NAMES) if name not in commands] == []
+    stored_names = *routes.STORED_NAMES, *seats.STORED_NAMES, *limits.STORED_NAMES
+    assert [name for name in stored_names if name not in commands] == []
     assert facts["losses"] == [["a.b_c-D", 0, 20, 12, YEAR_2020_MS + 1000]]
     assert facts["apps"]["mailing"]["states"]["duplicate"] == "delayed"
     assert facts["apps"]["routes"] == routes.RESULTS
+    assert facts["apps"]["seats"] == seats.RESULTS
     assert facts["apps"]["limits"] == limits.RESULTS
     assert facts["apps"]["repairs"] == repairs.RESULTS
     assert facts["apps"]["resets"] == resets.RESULTS

@@ -39,6 +39,7 @@ from tests.system.stored import (
     repairs,
     resets,
     routes,
+    seats,
 )
 
 FIXTURES = Path(__file__).parent / "fixtures"
@@ -107,6 +108,7 @@ async def begin_apps(storage: str, folder: Path) -> None:
             await outbox_marks.fill(engine)
         if routes.HAS_COPIES:
             await routes.begin(storage)
+            await seats.begin(storage)
         if limits.HAS_LIMITS:
             await limits.begin(storage, engine)
         await depot.begin(storage, engine)
@@ -154,6 +156,8 @@ def finish(worker: Process, storage: str, folder: Path, *, has_all: bool) -> Any
     finished = asyncio.run(finish_apps())
     if of_routes := asyncio.run(routes.finish(storage)):
         finished["routes"] = of_routes
+    if of_seats := asyncio.run(seats.finish(storage)):
+        finished["seats"] = of_seats
     if of_limits := asyncio.run(limits.finish(storage)):
         finished["limits"] = of_limits
     if (folder / repairs.DATABASE).exists():
