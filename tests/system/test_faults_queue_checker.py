@@ -597,3 +597,21 @@ def test_a_member_can_accept_a_job_that_redis_has_locked_for_it_again(by: str, a
     released = [acquired("ann", 1), acquired("ben", 10, attempts=2), *said("release", "ben", 11, attempts=2)]
     locked = op("lock", "info", by, at, first=0, last=0, attempts=3)
     assert check([*OPEN, *in_order(released, locked, said("accept", "ann", 13), final())]).valid == is_valid
+
+
+@pytest.mark.parametrize(
+    ("name", "took", "is_fatal"),
+    [("isolate-replica", 1.0, False), ("isolate-replica", 0.1, True), ("fill-memory", 1.0, True)],
+)
+def test_a_refusal_is_excused_only_after_a_wait_for_a_replica(name: str, took: float, is_fatal: bool) -> None:
+    refused = [acquired("ann", 21), *said("accept", "ann", 22, answer="fail", took=took)]
+    found = check([*OPEN, *in_order(fault(name, 20, 25), refused, final())]).fatal()
+    assert ("refused-job" in found) == is_fatal
+
+
+@pytest.mark.parametrize(("by", "at", "is_valid"), [("ben", 44, True), ("ann", 44, False), ("ben", 40, False)])
+def test_an_attempt_that_has_not_begun_needs_the_report_of_a_lost_lock(by: str, at: float, is_valid: bool) -> None:
+    report = op("log", "info", by, at, level="warning", text="the lock of job jobs:0:0 (3 s) has ended before the job")
+    unstarted = op("unstarted", "info", "ben", 90, offset=0, attempts=ATTEMPTS - 1, until=43)
+    history = in_order(tried("ann", 1, ATTEMPTS - 2), report, unstarted, final(), letter(ATTEMPTS))
+    assert check([*OPEN, *history]).valid == is_valid

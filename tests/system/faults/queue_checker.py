@@ -19,6 +19,8 @@ members with Kafka's protocol if their worker disappears: then their locks end a
 A busy process of the SDK begins a job seconds after it was locked. So its lock counts from when the member fetched it.
 If that is not recorded, it counts from when the job was sent or due, or when its previous attempt ended.
 
+The SDK does not begin a job whose lock it has lost. That counts as an attempt, if the member has logged a loss.
+
 A delayed job joins the end of its log when it is stored and due. It is not late while members get jobs that were ready
 before it, also for another attempt.
 
@@ -39,6 +41,7 @@ from itertools import combinations
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.engine.redis.acked_pipeline import WAIT_SLICE_MS
 from tests.system.faults.clocks import Jumps
 from tests.system.faults.place import ATTEMPTS, JOBS, LOCK_S
 from tests.system.faults.verdict import Verdict
@@ -54,6 +57,11 @@ HARMLESS = (
 """Faults that lose no locks."""
 REPEATING = ("break-connections", "lose-replies")
 """After these faults, an acknowledgement of their target can run twice. The second one is refused."""
+REPLICA = "-replica"
+"""An acknowledgement that waits for a replica is sent again if the master's replication id is new to its connection."""
+LOST_LOCK = "has ended before the job"
+REPORT_S = 60.0
+"""How long after the end of a lock its loss is logged at the latest."""
 WORKER = "worker"
 BEFORE_S = 2.0
 AFTER_S = 3.0
@@ -103,6 +111,8 @@ class Job:
     rejected: bool = False
     letters: list[int] = field(default_factory=list)
     """The attempts in its dead letters."""
+    unstarted: list[int] = field(default_factory=list)
+    """The attempts that a member has not begun, because it had lost their locks."""
 
     def confirm(self, delivery: Delivery, kind: str, at: float) -> None:
         """An acknowledgement has had its effect."""
@@ -187,6 +197,9 @@ class QueueChecker:
         self._late_deliveries = 0
         self._jumps = Jumps()
         self._repeating: list[list[Any]] = []
+        self._replica_faults: list[list[float]] = []
+        self._lock_losses: dict[str, list[float]] = defaultdict(list)
+        """When each member has logged that it lost locks."""
         self._is_service = False
         self._flushed = -ENDLESS
         """Behind a service, lost functions look like a failover, so the calls in flight run twice."""
@@ -208,6 +221,11 @@ class QueueChecker:
                     self._jobs[op["log"], offset].locks.append((op["by"], op["attempts"], op["at"]))
             case "acknowledge", _:
                 self._acknowledged(op)
+            case "log", _ if LOST_LOCK in op["text"]:
+                self._lock_losses[op["by"]].append(op["at"])
+            case "unstarted", _:
+                if any(op["until"] <= at < op["until"] + REPORT_S for at in self._lock_losses[op["by"]]):
+                    self._jobs[op["log"], op["offset"]].unstarted.append(op["attempts"])
             case "delete", _:
                 self._starts[op["log"]] = max(self._starts[op["log"]], op["start"])
             case "send", "invoke" if op["log"].startswith(f"{JOBS}:"):
@@ -230,7 +248,7 @@ class QueueChecker:
             case "fault", "invoke":
                 self._broken(op)
             case "healed", _:
-                for each in (*self._disturbed, *self._faults, *self._repeating):
+                for each in (*self._disturbed, *self._faults, *self._repeating, *self._replica_faults):
                     each[1] = min(each[1], op["at"] + AFTER_S)
             case "quiet", _:
                 self._quiet = op["at"]
@@ -245,6 +263,8 @@ class QueueChecker:
             self._disturbed.append([op["at"] - BEFORE_S, ENDLESS, op["name"], op["target"]])
         if op["name"] in REPEATING:
             self._repeating.append([op["at"], ENDLESS, op["target"]])
+        if op["name"].endswith(REPLICA):
+            self._replica_faults.append([op["at"], ENDLESS])
         if op["name"] == "flush-scripts" and self._is_service:
             self._flushed = op["at"]
         if op["name"] == "kill-member":
@@ -271,6 +291,7 @@ class QueueChecker:
         by = op["by"]
         kind = op["kind"]
         refused = []
+        has_waited_for_replica = False
         for offset, attempts in op["jobs"]:
             job = self._jobs[op["log"], offset]
             delivery = next(each for each in reversed(job.deliveries) if (each.by, each.attempts) == (by, attempts))
@@ -294,11 +315,19 @@ class QueueChecker:
                 own = [each for each in job.deliveries if each.by == by and each is not delivery]
                 again = any(each.asked <= op["at"] and each.answered > delivery.began for each in own)
                 refused.append(op["at"] < delivery.lock_end and not again)
+                has_waited_for_replica = self._has_waited_for_replica(delivery.asked, op["at"])
         if refused and all(refused):
             repeated = any(target == by and op["at"] < end + AFTER_S for _, end, target in self._repeating)
             repeated |= op["at"] < self._flushed + AFTER_S
+            repeated |= has_waited_for_replica
             fatal = not (repeated or self._may_lose_locks(by, op["at"] - LATE_S, op["at"]))
             self._verdict.add("refused-job", fatal, f"{by} in {op['log']}: {kind} {op['jobs'][:5]} at {op['at']}")
+
+    def _has_waited_for_replica(self, asked: float, answered: float) -> bool:
+        """Whether a call has needed more than one WAIT while a replica was broken."""
+        if answered - asked <= WAIT_SLICE_MS / 1000:
+            return False
+        return any(begin < answered and asked < end for begin, end in self._replica_faults)
 
     def _may_lose_locks(self, by: str, since: float, until: float) -> bool:
         """Whether a fault can have ended locks of a member."""
@@ -372,7 +401,9 @@ class QueueChecker:
                     fatal = each.held or not lost
                     self._verdict.add("revived-job", fatal, f"{place}: {by} finished it until {confirmed}, then {each}")
         for attempts in job.letters:
-            tried = len(job.deliveries) >= ATTEMPTS - 1  # a member may have died before it wrote one down
+            unstarted = set(job.unstarted) - {each.attempts for each in job.deliveries}
+            # A member may have died before it wrote one down.
+            tried = len(job.deliveries) + len(unstarted) >= ATTEMPTS - 1
             if job.accepts or not (job.rejected or (attempts >= ATTEMPTS and tried)):
                 at = [each.at for each in job.deliveries]
                 fatal = not any(self._may_lose_locks(each.by, min(at), max(at) + LATE_S) for each in job.deliveries)

@@ -403,6 +403,10 @@ async def sdk_members(place: Place) -> None:
                 await asyncio.sleep(RETRY_S)
     finally:
         await app.__aexit__(None, None, None)
+        for (partition, offset, attempts), lock_end_s in lock_ends.items():
+            place.history.add(
+                "unstarted", "info", log=place.log(partition), offset=offset, attempts=attempts, until=lock_end_s
+            )
     if instance_of(app).failure is not None:
         raise instance_of(app).failure
 
@@ -427,16 +431,21 @@ def confluent_members(place: Place) -> None:
         logger=QUIET,
     )
     consumer.subscribe([place.topic])
-    # A poll can return what the one before it has requested; after an error, much older records.
-    began = before = time.monotonic()
+    # A poll can return what the one before it has requested. If that was empty, a slow worker may still be answering an
+    # earlier one. After an error, the records can be much older.
+    began = time.monotonic()
+    before = began
+    empty_polls = 0
     failed = False
     while not place.stop.is_set():
         if not failed:
-            began = before
+            if empty_polls <= 1:
+                began = before
             before = time.monotonic()
         try:
             messages = list(consumer.poll(0.5))
             failed = any(each.error() for each in messages)
+            empty_polls = 0 if messages else empty_polls + 1
         except KafkaException as error:
             place.history.add("error", "info", error=str(error))
             place.stop.wait(RETRY_S)
