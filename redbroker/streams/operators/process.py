@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+from bisect import insort
 from collections.abc import Callable
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.functions import copy_if_mutable, treat_cancel_as_failure
@@ -208,10 +210,9 @@ class Process(Operator):
             done_ms = self._time.now_ms
         if len(due_timers) == DUE_MAX:  # millions can be due: let the event loop send the group's heartbeats
             await asyncio.sleep(0)
-        self._batch.expect_results(self._name, len(due_timers))
         await self._store.load([field for _, field in due_timers])
         ctx = KeyContext(results, self._task.clock_ms)
-        for due_ms, field in due_timers:
+        for due_ms, field in islice(due_timers, DUE_MAX):  # the loop inserts later timers into the list
             key = self._key.decode(field)
             stream_ms = done_ms if is_by_clock else max(due_ms, done_ms)
             stored = self._prepare_context(ctx, field, key, time_ms=due_ms, now_ms=stream_ms, headers=())
@@ -230,6 +231,14 @@ class Process(Operator):
             except Exception as error:
                 del results[result_count:]
                 self._report_failed_timer(self._name, key, self._value.decode(stored), error)
+                continue
+            # The new timer must not wait for the next call if it is before one that is popped already.
+            if next_timer_ms is not None and (next_timer_ms, field) < due_timers[-1]:
+                timers.put(field, None)
+                insort(due_timers, (next_timer_ms, field))
+        for due_ms, field in due_timers[DUE_MAX:]:
+            timers.put(field, due_ms)
+        self._batch.expect_results(self._name, min(len(due_timers), DUE_MAX))
         return bool(due_timers)
 
     def _prepare_context(

@@ -182,3 +182,33 @@ async def test_a_duration_as_timer_gets_one_warning(
     async with app.test() as t:
         await send_together(t, "in", [("a", 1, time_ms), ("b", 1, time_ms)])
     assert caplog.text.count("ctx.timestamp_ms + 5000") == warning_count
+
+
+@pytest.mark.parametrize("due_max", [3, 1_000])
+@pytest.mark.parametrize("together", [True, False])
+async def test_timers_that_are_set_again_fire_in_the_order_of_time(
+    app: RedBroker, monkeypatch: pytest.MonkeyPatch, together: bool, due_max: int
+) -> None:
+    monkeypatch.setattr("redbroker.streams.operators.process.DUE_MAX", due_max)
+    periods_ms = {"a": 10, "b": 30, "c": 25, "d": 190, "e": 7}
+
+    def start(period_ms: int, ctx: KeyContext) -> None:
+        ctx.state = period_ms
+        ctx.set_timer(ctx.timestamp_ms + period_ms)
+
+    def repeat(key: str, ctx: KeyContext) -> None:
+        ctx.forward([ctx.timestamp_ms, key])
+        ctx.set_timer(ctx.timestamp_ms + ctx.state)
+
+    app.topic("out", key=str, value=Any, partitions=1)
+    app.stream("in", partitions=1).process(start, on_timer=repeat).to("out")
+    records = [(key, period_ms, 100) for key, period_ms in periods_ms.items()]
+    records.append(("end", 1, 300))
+    async with app.test() as t:
+        for batch in [records] if together else [[record] for record in records]:
+            await send_together(t, "in", batch)
+        calls = await t.sent("out")
+    expected = []
+    for key, period_ms in periods_ms.items():
+        expected += [[due_ms, key] for due_ms in range(100 + period_ms, 301, period_ms)]
+    assert calls == sorted(expected)
