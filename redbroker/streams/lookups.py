@@ -126,6 +126,8 @@ def plan_lookups(topology: Topology) -> None:
     for lookup in lookups:
         _, table = lookup.parents
         delay_ms = delays_ms[lookup]
+        if delay_ms is None and _gets_expiries_from_other_tasks(topology, lookup):
+            delay_ms = 0  # a quiet partition holds them back, like the results of timers
         if delay_ms is not None:
             for store in list_table_stores(table):
                 store.delays_ms[lookup.name] = delay_ms
@@ -164,6 +166,17 @@ def _compute_delays(topology: Topology) -> dict[Node, int | None]:
         else:
             delays_ms[node] = None
     return delays_ms
+
+
+def _gets_expiries_from_other_tasks(topology: Topology, node: Node) -> bool:
+    """Return whether rows that expire before an internal topic can cause results of a node."""
+    for source in _list_sources(topology, node):
+        if source.topic in topology.internal:
+            sink, _ = topology.internal[source.topic]
+            has_ttl = any(sender.arguments.get("ttl") for sender in _list_in_task(sink))
+            if has_ttl or _gets_expiries_from_other_tasks(topology, sink):
+                return True
+    return False
 
 
 def _list_in_task(node: Node) -> list[Node]:

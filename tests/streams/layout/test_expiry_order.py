@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import pytest
 
 from redbroker import RedBroker, tumbling
+from redbroker.streams.stream import Stream
 from redbroker.streams.table import Table
 from tests.streams.results.verdict import collect_warnings
 
@@ -157,3 +158,73 @@ async def test_windows_count_each_expiry_at_its_time(is_regrouped: bool) -> None
             await send_all(t, [Sent("left", "a", 1, START_MS), Sent("left", "b", 1, START_MS + 20_000)])
             await send_all(t, [Sent("left", "b", None, START_MS + 21_000), Sent("left", "c", 1, START_MS + 99_000)])
         assert await t.sent("out") == [b"1", b"1"]
+
+
+def describe_changes(table: Table) -> Stream:
+    return table.to_stream().map(lambda key, value: f"{key}={value}")
+
+
+def merge_with_asks(app: RedBroker) -> Stream:
+    return describe_changes(read(app, "left", partitions=1)).merge(app.stream("asks", partitions=1))
+
+
+def give_one_key(app: RedBroker) -> Stream:
+    return describe_changes(read(app, "left", partitions=1)).select_key(lambda value: "a").repartition()
+
+
+def list_group_sizes(app: RedBroker) -> Stream:
+    return describe_changes(read(app, "left", partitions=1).group_by(lambda value: "a").count())
+
+
+@pytest.mark.parametrize("is_aggregate", [False, True])
+@pytest.mark.parametrize(
+    ("declare", "expected"),
+    [
+        (give_one_key, ["a=1", "b=1", "a=None", "b=None", "c=1", "d=1"]),
+        (merge_with_asks, ["a=1", "b=1", "early", "a=None", "late", "b=None", "c=1", "d=1"]),
+        (list_group_sizes, ["a=1", "a=2", "a=1", "a=0", "a=1", "a=2"]),
+    ],
+)
+async def test_a_store_gets_a_stream_of_expiries_in_the_order_of_time(
+    declare: Callable[[RedBroker], Stream], expected: list[str], is_aggregate: bool
+) -> None:
+    app = RedBroker(application_id="test")
+    changes = declare(app)
+    latest = changes.group_by_key().reduce(lambda old, new: new) if is_aggregate else changes.to_table()
+    stored: list[str] = []
+    latest.to_stream().peek(lambda value: stored.append(value))
+    times_ms = {"a": 0, "b": 1_000, "c": 7_000, "d": 9_000}
+    records = [Sent("left", key, 1, START_MS + time_ms) for key, time_ms in times_ms.items()]
+    if declare is merge_with_asks:
+        records += [Sent("asks", "a", "early", START_MS + 3_000), Sent("asks", "a", "late", START_MS + 5_500)]
+    with collect_warnings() as warnings:
+        async with app.test() as t, t.backlog():
+            await send_all(t, records)
+    assert stored == expected
+    assert not any("out_of_order" in warning for warning in warnings)
+
+
+def test_expiries_do_not_slow_down_stores_that_need_no_order() -> None:
+    app = RedBroker(application_id="test")
+    table = read(app, "left", partitions=1)
+    count_values(table).to("counts")
+    describe_changes(table).group_by_key().count().to("changes")
+    describe_changes(table).select_key(lambda value: "a").repartition().to("out")
+    for subtopology in app.topology.subtopologies():
+        assert not any(node.is_timed for node in subtopology.nodes)
+
+
+@pytest.mark.parametrize("hop_count", [1, 2])
+async def test_an_expiry_of_a_quiet_partition_is_joined_with_the_row_of_its_time(hop_count: int) -> None:
+    app = RedBroker(application_id="test")
+    expiries = read(app, "left", partitions=3).to_stream().filter(lambda value: value is None).map(lambda value: 1)
+    for _ in range(hop_count):
+        expiries = expiries.select_key(lambda value: "a").repartition()
+    expiries.join(app.table("right", partitions=3), lambda expiry, row: row).to("out")
+    with collect_warnings() as warnings:
+        async with app.test() as t:
+            await send_all(t, [Sent("right", "a", "old", START_MS), Sent("left", "a", 1, START_MS)])
+            await send_all(t, [Sent("right", "a", "new", START_MS + 10_000)])
+            await send_all(t, [Sent("left", "a", 1, START_MS + 20_000)])
+            assert await t.sent("out") == [b"old"]
+    assert warnings == []
