@@ -131,6 +131,19 @@ RULES = (
     ),
     Rule(
         "",
+        "A store without a name of yours gets its records from another store or named operation than before.",
+        "The start is refused, unless you have only renamed that store or operation. If you name the store in the same"
+        " version, it begins empty.",
+    ),
+    Rule(
+        "",
+        "You begin to join, filter, map or group the results of a join that has `on=` and no `store=`.",
+        "The application continues with a warning, and [lacks the earlier results]"
+        "(details/stream-joins.md#you-use-the-results-of-a-join-by-foreign-key). If another such join loses its last"
+        " use in the same version, the start can be refused.",
+    ),
+    Rule(
+        "",
         "You rename the store of a table that you read from a topic.",
         "The application continues, and the table keeps its rows.",
     ),

@@ -23,6 +23,7 @@ from redbroker.streams.description import (
 from redbroker.streams.stateful_nodes import (
     has_other_records,
     is_copy,
+    is_numbered,
     list_destinations,
     list_stateful_nodes,
     match_nodes,
@@ -193,7 +194,10 @@ def _adopt_stores(previous: Application, current: Application, warn: Callable[[s
         if new.has_state:
             had_state = old is not None and was_in_previous and old.has_state
             has_processed_input = not already_read_topics.isdisjoint(new.origins)
-            if message := _describe_change(old, new, lacks_records=has_processed_input and not had_state):
+            lacks_records = has_processed_input and not had_state
+            if lacks_records and new.join and is_numbered(new):
+                messages[new.name] = _describe_missing_results(current.id, new, current_nodes)
+            elif message := _describe_change(old, new, lacks_records=lacks_records):
                 messages[new.name] = message
     _rename_stores(current, {node.name: node.stored_as for node in current_nodes if node.kind == "store"})
 
@@ -248,6 +252,18 @@ def _describe_partial_copy(application_id: str, copy: StatefulNode) -> str:
     )
 
 
+def _describe_missing_results(application_id: str, store: StatefulNode, nodes: list[StatefulNode]) -> str:
+    """Return the warning for the store that `Table.readable` adds to a join by foreign key, if it lacks rows."""
+    joins = [node for node in nodes if node.operation in ("join", "table_lookup")]
+    reader_names = [repr(join.name) for join in joins if store.name in (join.inputs or ())]
+    readers = _join_names(reader_names) if reader_names else "the operations after it"
+    return (
+        f"The join {store.join!r} has no store=, and has not stored its earlier results. Each of these rows is missing"
+        f" or outdated in {readers} until it changes. Fix: `redbroker streams reset {application_id}`. To avoid this,"
+        " give a join with on= a store= from the start."
+    )
+
+
 def _mark_outdated_copies(unused: list[StatefulNode], continued: list[StatefulNode]) -> list[StatefulNode]:
     """Return the `unused` nodes, with the argument `is_outdated` for each copy whose table goes on without it."""
     continued_names = {node.name for node in continued}
@@ -266,9 +282,16 @@ def _check_change(
     """Raise STREAMS_INVALID_TOPOLOGY if a rule refuses the change of a stateful node from `old` to `new`.
 
     `old` is None if no stored node was matched with `new`. Then `new` is refused if it may be a renamed version of one
-    of the `unmatched` stored nodes, whose state would be lost.
+    of the `unmatched` stored nodes, whose state would be lost. It is also refused if it has no given name, and takes
+    the place of a store with other inputs: the application may expect it to have that state, or that of its new inputs.
     """
-    if old is None:
+    if new.lost_inputs:
+        if is_numbered(new):
+            subject = f"the join {new.join!r}, which has no store=," if new.join else repr(new.name)
+            problem = f"{subject} would take over what was stored for {_join_names(map(repr, new.lost_inputs))}"
+            alternative = f"undo this, or let it begin empty with {_choose_naming_argument(new)}=…, or "
+            raise build_refusal(application_id, problem, alternative)
+    elif old is None:
         for candidate in unmatched:
             if may_be_renamed(candidate, new):
                 problem = (
@@ -331,13 +354,18 @@ def _check_rivals(application_id: str, nodes: list[StatefulNode]) -> None:
     unclear = [node for node in nodes if node.rivals]
     for node in unclear:
         if node.name not in node.rivals:
-            has_no_store_argument = node.operation in ("sink", "group_by", "refer", "answer", "join", "table_lookup")
-            argument = "name" if has_no_store_argument else "store"
+            argument = _choose_naming_argument(node)
             problem = f"{node.name!r} is new, and it is unclear whether {node.rivals[0]!r} is the same as before"
             raise build_refusal(application_id, problem, f"name the new one with {argument}=…, or ")
     if unclear:  # none of the names is new, so a node was removed
         problem = f"it is unclear which of {_join_names(unclear[0].rivals)} is left"
         raise build_refusal(application_id, problem, "first deploy a version that only gives them names, or ")
+
+
+def _choose_naming_argument(node: StatefulNode) -> str:
+    """Return the argument with which the application names a node: "name" or "store"."""
+    has_no_store_argument = node.operation in ("sink", "group_by", "refer", "answer", "join", "table_lookup")
+    return "name" if has_no_store_argument else "store"
 
 
 def _check_field_orders(previous: Application, current: Application) -> None:

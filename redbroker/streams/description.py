@@ -103,7 +103,11 @@ class StatefulNode(Described):
     keys           a hash of its functions, and of those that make its keys and times
     sides          for each input: its origins, and a hash of its operations
     rows           for an aggregate of a grouped table: the stores that have the table's rows
+    join           for the store of the results of a join by foreign key: the name of that join
+    inputs         the stores and named operations that lead to it, or only its `join`. None if 0.8 has described it
+    bystanders     the stores and named operations of the application that do not lead to it
     rivals         the names of the old nodes that it may have been, if that is ambiguous
+    lost_inputs    the `inputs` that it lacks to continue a store that it looks like, and that no other node continues
     """
 
     kind: str
@@ -121,7 +125,11 @@ class StatefulNode(Described):
     sides: list[tuple[list[str], str]]
     arguments: dict[str, Any]
     rows: list[str] = Field(default=[], exclude=True)
+    join: str = ""
+    inputs: list[str] | None = None
+    bystanders: list[str] = Field(default=[], exclude=True)
     rivals: list[str] = Field(default=[], exclude=True)
+    lost_inputs: list[str] = Field(default=[], exclude=True)
 
 
 class SubtopologyDescription(Described):

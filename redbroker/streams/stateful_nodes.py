@@ -103,6 +103,8 @@ class _Graph:
         # `code` is "<version of Python> <hash of bytecode>". Hashes of different versions cannot be compared.
         python_versions = {operation.code.partition(" ")[0] for operation in all_operations}
         self._compares_code = len(python_versions) == 1
+        answers = [operation for operation in app.operations() if operation.operation == "answer"]
+        self._foreign_join_stores = {answer.named or answer.stores[0]: answer.stores[0] for answer in answers}
 
     def is_internal_sink(self, operation: Operation) -> bool:
         """Return whether an operation writes an internal topic."""
@@ -143,6 +145,9 @@ class _Graph:
         }
         is_table_of_topic = operation.operation == "table" and len(upstream) == 2  # itself and its source
         needs_all_records = operation.operation == "answer" or is_table_of_topic
+        senders = [step for step in upstream if step is not operation]
+        stores_foreign_join = operation.operation == "table" and senders[0].name in self._foreign_join_stores
+        inputs = self._identify(senders[:1] if stores_foreign_join else senders)
         return StatefulNode(
             kind=kind,
             name=name,
@@ -159,7 +164,27 @@ class _Graph:
             keys=self._hash_key_makers(operation, upstream),
             sides=[self._describe_input(parent) for parent in operation.parents],
             arguments=operation.arguments | derived_arguments,
+            join=senders[0].name if stores_foreign_join else "",
+            inputs=sorted(inputs),
+            bystanders=sorted(self._identify(self._operations.values()) - self._identify(upstream)),
         )
+
+    def _identify(self, operations: Iterable[Operation]) -> set[str]:
+        """Return the names by which other versions know these operations: that of a store in Redis, or a given one.
+
+        Sources, copies and operations that have neither are left out.
+        """
+        names = set()
+        for operation in operations:
+            if not operation.parents or is_copy(operation) or self.is_internal_sink(operation):
+                continue
+            if operation.stores:
+                names.add(operation.stores[0])
+            elif operation.name in self._foreign_join_stores:
+                names.add(self._foreign_join_stores[operation.name])
+            elif _has_given_name(operation):
+                names.add(operation.name)
+        return names
 
     def _hash_key_makers(self, operation: Operation, upstream: list[Operation]) -> str:
         """Return a hash of an operation and of those `upstream` that make its keys and times, or `UNKNOWN_HASH`."""
@@ -228,6 +253,12 @@ class _Graph:
         return [operation.named or operation.stores[0] for operation in upstream if operation.stores]
 
 
+def _has_given_name(operation: Operation) -> bool:
+    """Return whether the application has named an operation, which otherwise has a name such as `filter-1`."""
+    is_named_after_type = re.fullmatch(rf"{operation.operation}-\d+", operation.name)
+    return not is_named_after_type and not NUMBERED.fullmatch(operation.name)
+
+
 def _hash_steps(steps: list[str]) -> str:
     """Return a short hash of described operations. It is stored, so it must stay the same in all versions."""
     return blake2b(repr(steps).encode(), digest_size=6).hexdigest()
@@ -273,19 +304,24 @@ def match_nodes(
     first by the names that the application has given them, then by the operations around them, and last by generated
     names such as `count-1`. A copy that continues has got its previous name from `stored_layout.py`.
 
+    Only a given name lets a store continue with another input. See `_find_lost_inputs`.
+
     `stored_as` is a node's name in Redis. Its `rivals` are the old nodes that it may have been, if that is ambiguous.
     """
     old_declared = [node for node in used if not is_copy(node)]
     earlier_declared = [node for node in unused if not is_copy(node)]
     declared = [node for node in current if not is_copy(node)]
-    matches = _Matches(declared)
-    matches.match_by_name([*old_declared, *earlier_declared], fits=lambda old, new: not is_numbered(new))
-    for likeness in LIKENESSES:
-        matches.match_by_likeness(old_declared, likeness)
-    for node in matches.select_unmatched(declared):
-        node.rivals = _find_rivals(node, matches.select_unmatched(old_declared), matches.select_unmatched(declared))
-    matches.match_by_name(old_declared, fits=_has_data_to_take_over)
-    matches.match_by_name(earlier_declared, fits=_may_have_same_keys)
+    # Inputs can be compared only once they are matched. Each round excludes one more pair, so the loop ends.
+    mismatches: list[_Mismatch] = []
+    while True:
+        matches = _match_declared(old_declared, earlier_declared, declared, mismatches)
+        mismatch = matches.find_first_mismatch()
+        if mismatch is None:
+            break
+        mismatches.append(mismatch)
+    for mismatch in mismatches:
+        if mismatch.old in matches.select_unmatched(old_declared) and matches.get_old(mismatch.new) is None:
+            mismatch.new.lost_inputs = mismatch.lost_inputs
     copies = _Matches([node for node in current if is_copy(node)])
     copies.match_by_name([*used, *reversed(unused)], fits=lambda old, new: is_copy(old))  # the latest one first
     old_names = {new.name: old.name for new in declared if (old := matches.get_old(new))}
@@ -295,6 +331,51 @@ def match_nodes(
         pairs.append((None if old is None or _copies_other_table(old, node, old_names) else old, node))
     _assign_stored_names(pairs, taken={(node.kind, node.stored_as) for node in (*used, *unused)})
     return pairs
+
+
+class _Mismatch(NamedTuple):
+    """Two stores that look alike, but have different inputs."""
+
+    old: StatefulNode
+    new: StatefulNode
+    lost_inputs: list[str]
+
+
+def _match_declared(
+    used: list[StatefulNode], unused: list[StatefulNode], current: list[StatefulNode], excluded: list[_Mismatch]
+) -> _Matches:
+    """Match nodes that are no copies, without making the `excluded` pairs. Set the `rivals` of the `current` ones."""
+    matches = _Matches(current, excluded)
+    matches.match_by_name([*used, *unused], fits=lambda old, new: not is_numbered(new))
+    for likeness in LIKENESSES:
+        matches.match_by_likeness(used, likeness)
+    for node in current:
+        node.rivals = []
+    for node in matches.select_unmatched(current):
+        node.rivals = _find_rivals(node, matches.select_unmatched(used), matches.select_unmatched(current))
+    matches.match_by_name(used, fits=_has_data_to_take_over)
+    matches.match_by_name(unused, fits=_may_have_same_keys)
+    return matches
+
+
+def _find_lost_inputs(old: StatefulNode, new: StatefulNode, stored_names: Mapping[str, str]) -> list[str]:
+    """Return the inputs of the store `old` that `new` has exchanged for others. Then these are two different stores.
+
+    An input that is only added, removed or renamed does not count. It is no rename if one version has both names.
+    The results of a join by foreign key belong to that join alone.
+
+    `stored_names` has the name in Redis of each current store, or "" if it is new.
+    """
+    if old.inputs is None or new.inputs is None:
+        return []
+    inputs = {stored_names.get(name, name) for name in new.inputs}
+    bystanders = {stored_names.get(name, name) for name in new.bystanders}
+    lost = set(old.inputs) - inputs
+    gained = inputs - set(old.inputs)
+    if old.join or new.join:
+        return sorted(lost or old.inputs or old.origins) if lost or gained else []
+    is_exchanged = not lost.isdisjoint(bystanders) or not gained.isdisjoint(old.bystanders)
+    return sorted(lost) if gained and is_exchanged else []
 
 
 def _copies_other_table(old: StatefulNode, new: StatefulNode, old_names: Mapping[str, str]) -> bool:
@@ -325,8 +406,9 @@ class _Matches:
     Two different nodes can compare equal, so nodes are identified by `id()`.
     """
 
-    def __init__(self, current: list[StatefulNode]) -> None:
+    def __init__(self, current: list[StatefulNode], excluded: Iterable[_Mismatch] = ()) -> None:
         self._current = current
+        self._excluded_ids = {(id(mismatch.old), id(mismatch.new)) for mismatch in excluded}
         self._old_by_id: dict[int, StatefulNode] = {}
 
     def get_old(self, node: StatefulNode) -> StatefulNode | None:
@@ -338,11 +420,27 @@ class _Matches:
         matched_ids = {*self._old_by_id, *map(id, self._old_by_id.values())}
         return [node for node in nodes if id(node) not in matched_ids]
 
+    def find_first_mismatch(self) -> _Mismatch | None:
+        """Return the first store that is matched with one of other inputs, although no given name says so."""
+        stored_names: dict[str, str] = {}
+        stores = [(self.get_old(node), node) for node in self._current if node.has_state]
+        for old, new in stores:
+            stored_names[new.name] = "" if old is None else old.stored_as
+        for old, new in stores:
+            if old is None or (old.name == new.name and not is_numbered(new)):
+                continue
+            if lost_inputs := _find_lost_inputs(old, new, stored_names):
+                return _Mismatch(old, new, lost_inputs)
+        return None
+
+    def _is_allowed(self, old: StatefulNode, new: StatefulNode) -> bool:
+        return (id(old), id(new)) not in self._excluded_ids
+
     def match_by_name(self, old_nodes: list[StatefulNode], fits: Callable[[StatefulNode, StatefulNode], bool]) -> None:
         """Match each remaining node with the first free old one of its kind and name for which `fits(old, new)`."""
         for new in self.select_unmatched(self._current):
             for old in self.select_unmatched(old_nodes):
-                if (old.kind, old.name) == (new.kind, new.name) and fits(old, new):
+                if (old.kind, old.name) == (new.kind, new.name) and fits(old, new) and self._is_allowed(old, new):
                     self._old_by_id[id(new)] = old
                     break
 
@@ -361,7 +459,7 @@ class _Matches:
                 old_group.sort(key=lambda node: node.name)
                 new_group.sort(key=lambda node: node.name)
             for old, new in zip(old_group, new_group, strict=True):
-                if _continues_state(old, new):
+                if _continues_state(old, new) and self._is_allowed(old, new):
                     self._old_by_id[id(new)] = old
 
 
@@ -417,7 +515,9 @@ def _continues_state(old: StatefulNode, new: StatefulNode) -> bool:
     is a store that is correct only with all records of its topics (`is_whole`), such as a topic's table.
     """
     if new.kind == "rows":  # a join of tables, which has no store of its own
-        return True
+        # With two given names and no common destination, a refused change rather shows that these are two joins.
+        is_unrelated = not is_numbered(old) and not is_numbered(new) and set(old.ends).isdisjoint(new.ends)
+        return not is_unrelated or find_broken_rule(old, new) is None
     if new.kind != "store":  # an internal topic
         return not has_other_records(old, new)
     if is_numbered(old) and is_numbered(new):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections import namedtuple
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -225,6 +226,105 @@ def test_without_functions_in_the_description_only_what_is_clear_continues() -> 
         Deployed(counts(USER), counts(CITY, USER), by_earlier_version=True)
     with pytest.raises(KafkaError, match="unclear which of repartition-1 and repartition-2 is left"):
         Deployed(counts(USER, CITY), counts(CITY), by_earlier_version=True)
+
+
+def partners(*read: str, declared: str = "all active", has_names: bool = True, store: str | None = None) -> Build:
+    """Joins by foreign key. The results of those in `read` are joined again, and go to `out-0`, `out-1`, …"""
+
+    def build(app: RedBroker) -> None:
+        users = app.table("users")
+        contracts = app.table("contracts")
+        notes = app.table("notes")
+        notes.join(contracts, max, name="noted")  # keeps both topics in one task in all versions
+        others = {"all": users, "renamed": users, "active": users.filter(bool), "sellers": users}
+        joins = {}
+        for name in declared.split():
+            joins[name] = contracts.join(
+                others[name],
+                max,
+                on=(lambda contract: contract["seller"]) if name == "sellers" else len,
+                name=name if has_names else None,
+                store=store if name in read else None,
+            )
+            if len(read) < 2:
+                joins[name].to(f"{name}-contracts")
+        for index, name in enumerate(read):
+            notes.join(joins[name], max, name=f"notes-{index}").to(f"out-{index}")
+
+    return build
+
+
+def filtered(path: str, declared: str = "big small", store: str | None = None) -> Build:
+    """A count behind the named filters of `path`. The other `declared` filters lead to topics."""
+
+    def build(app: RedBroker) -> None:
+        orders = app.stream("a")
+        for name in sorted(set(declared.split()) - set(path.split())):
+            orders.filter(bool, name=name).to(f"{name}-orders")
+        for name in path.split():
+            orders = orders.filter(bool, name=name)
+        orders.group_by_key().count(store=store)
+
+    return build
+
+
+@pytest.mark.parametrize("by_earlier_version", [False, True])
+@pytest.mark.parametrize(
+    ("before", "make_now", "lost"),
+    [
+        (partners("all"), partial(partners, "active"), "all"),
+        (partners("all"), partial(partners, "active", declared="active"), "all"),
+        (partners("all", has_names=False), partial(partners, "active", has_names=False), "foreign-join-1"),
+        (filtered("big"), partial(filtered, "small"), "big"),
+        (filtered("big"), partial(filtered, "small", "small"), "big"),
+        (filtered("big", "big"), partial(filtered, "small"), "big"),
+    ],
+)
+def test_a_store_without_a_name_does_not_continue_with_another_input(
+    before: Build, make_now: Callable[..., Build], lost: str, by_earlier_version: bool
+) -> None:
+    with pytest.raises(KafkaError, match=f"take over what was stored for '{lost}'.*begin empty with store="):
+        Deployed(before, make_now(), by_earlier_version=by_earlier_version)
+    named = Deployed(before, make_now(store="x"), by_earlier_version=by_earlier_version)
+    assert named.stored.stored_as()["x"] == "x"
+    assert Deployed(before, make_now(store="x"), before).stored.stored_as() == Deployed(before).stored.stored_as()
+
+
+def test_a_join_that_begins_anew_does_not_get_the_results_of_the_one_before() -> None:
+    with pytest.raises(KafkaError, match="the join 'sellers', which has no store=, would take over"):
+        Deployed(partners("all", declared="all"), partners("sellers", declared="sellers"))
+
+
+@pytest.mark.parametrize(
+    ("builds", "stored_as"),
+    [
+        ([partners("all"), partners("all", declared="active all")], {"table-1": "table-1"}),
+        ([partners("all"), partners("renamed", declared="renamed active")], {"table-1": "table-1"}),
+        ([partners("all", has_names=False), partners("all"), partners("all")], {"table-1": "table-1"}),
+        ([partners("all"), partners("all", store="x")], {"x": "table-1"}),
+        ([partners("all"), partners(), partners("all")], {"table-1": "table-1"}),
+        ([partners("all"), partners(), partners("active")], {"table-1": "table-1-2"}),
+        ([partners("all", "active"), partners("active", "all")], {"table-1": "table-2", "table-2": "table-1"}),
+        ([filtered("big"), filtered("big small")], {"count-1": "count-1"}),
+        ([filtered("big small"), filtered("big")], {"count-1": "count-1"}),
+        ([filtered("big"), filtered("large", "large small")], {"count-1": "count-1"}),
+        ([filtered("big", store="x"), filtered("small", store="x")], {"x": "x"}),
+    ],
+)
+def test_a_store_stays_with_its_input(builds: list[Build], stored_as: dict[str, str]) -> None:
+    assert stored_as.items() <= Deployed(*builds).stored.stored_as().items()
+
+
+def test_the_warning_names_the_join_that_lacks_the_results_of_another() -> None:
+    [warning] = Deployed(partners(), partners("all")).warnings
+    assert warning.startswith("The join 'all' has no store=")
+    assert "missing or outdated in 'notes-0' until it changes. Fix: `redbroker streams reset shop`" in warning
+
+
+def test_a_join_with_another_name_and_other_destinations_may_have_another_how() -> None:
+    Deployed(tables(name="x", how="left"), lambda app: app.table("a").join(app.table("b"), max, name="y").to("other"))
+    with pytest.raises(KafkaError, match="'y' has another how"):
+        Deployed(tables(name="x", how="left"), tables(name="y"))
 
 
 def steps(*branches: str, **options: Any) -> Build:

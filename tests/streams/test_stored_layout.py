@@ -252,6 +252,66 @@ async def test_a_store_stays_in_its_task_when_a_join_before_it_does_not(valkey: 
             assert {key: total async for key, total in app.query(store or "reduce-1").items()} == totals
 
 
+PARTNERS = {"kept": keep, "tripled": triple, "negated": lambda value: -value}
+
+
+def build_with_partners(url: str, declared: list[str], read: list[str], results: dict[str, Rows]) -> RedBroker:
+    """Build joins by foreign key without `store=`. Clicks look up those in `read`, and note the rows in `results`."""
+    app = RedBroker(url, application_id="shop")
+    clicks = app.stream("clicks", partitions=1)
+    left = app.table("a", partitions=1)
+    right = app.table("b", partitions=1)
+    joins = {name: left.join(right.map(PARTNERS[name]), pair, on=refer, name=name) for name in declared}
+    for name in read:
+        results[name] = {}
+        found = clicks.join(joins[name], lambda click, row: row, name=f"clicks-{name}")
+        found.peek(lambda key, row, name=name: results[name].update({key: row}))
+    return app
+
+
+@pytest.mark.parametrize("seed", [*range(4), *in_long(*range(4, 30))])
+async def test_a_lookup_never_gets_the_rows_of_another_join(
+    valkey: Server, seed: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Each version reads other joins. Rows are right, or missing with a warning, or the start is refused."""
+    generator = random.Random(seed)
+    rows = {key: index + 1 for index, key in enumerate(KEYS)}
+    complete: set[str] = set()  # the joins that have been read when the rows were written
+    running: set[str] = set()
+    unreported = []
+    for number in range(5):
+        declared = generator.sample(list(PARTNERS), len(PARTNERS))
+        read = generator.sample(declared, generator.choice([1, 1, 2]))
+        results: dict[str, Rows] = {}
+        caplog.clear()
+        try:
+            async with build_with_partners(valkey.url, declared, read, results) as app:
+                if number == 0:
+                    complete = set(read)
+                    for key, row in rows.items():
+                        await app.send("a", row, key=key)
+                        await app.send("b", row, key=key)
+                await until_settled(app)
+                for key in KEYS:
+                    await app.send("clicks", 0, key=key)
+                await until_settled(app)
+        except KafkaError as error:
+            replaces_join = set(read) - running and running - set(read)
+            if not replaces_join or "store=…" not in str(error):
+                raise
+            continue
+        for name in read:
+            expected = {key: pair(row, PARTNERS[name](rows[refer(row)])) for key, row in rows.items()}
+            assert results[name] in (expected, {})
+            if name not in complete or not results[name]:
+                assert name not in complete & running
+                if name not in running and f"The join {name!r} has no store=" not in caplog.text:
+                    unreported.append(name)
+                complete.discard(name)
+        running = set(read)
+    assert unreported == []
+
+
 def draw_change(generator: random.Random, version: str) -> str:
     """Return the version with one more statement, one less, or the same ones, in any order."""
     letters = set(version)
