@@ -132,8 +132,7 @@ RULES = (
     Rule(
         "",
         "A store without a name of yours gets its records from another store or named operation than before.",
-        "The start is refused, unless you have only renamed that store or operation. If you name the store in the same"
-        " version, it begins empty.",
+        "The application continues with a warning, and stored results stay.",
     ),
     Rule(
         "",

@@ -283,9 +283,9 @@ def _check_change(
 
     `old` is None if no stored node was matched with `new`. Then `new` is refused if it may be a renamed version of one
     of the `unmatched` stored nodes, whose state would be lost. It is also refused if it has no given name, and takes
-    the place of a store with other inputs: the application may expect it to have that state, or that of its new inputs.
+    the place of the store of another join: the application may expect it to have those rows, or the rows of its own.
     """
-    if new.lost_inputs:
+    if old is None and new.lost_inputs:
         if is_numbered(new):
             subject = f"the join {new.join!r}, which has no store=," if new.join else repr(new.name)
             problem = f"{subject} would take over what was stored for {_join_names(map(repr, new.lost_inputs))}"
@@ -313,6 +313,11 @@ def _describe_change(old: StatefulNode | None, new: StatefulNode, *, lacks_recor
     """Return a warning if a store lacks records that were processed before, or has other functions or another name."""
     if lacks_records:
         return f"The store {new.name!r} goes on with the next record, and lacks those that were processed without it."
+    if old is not None and new.lost_inputs:
+        return (
+            f"The store {new.name!r} has another input, and keeps what it has stored for"
+            f" {_join_names(map(repr, new.lost_inputs))}. Fix: to remove that, reset the app."
+        )
     if old is not None and old.keys != new.keys:  # `keys` is a hash of the node's functions
         message = (
             f"The store {new.name!r} has another function for its keys, times or values. What it has stored stays."

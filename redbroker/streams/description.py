@@ -107,7 +107,7 @@ class StatefulNode(Described):
     inputs         the stores and named operations that lead to it, or only its `join`. None if 0.8 has described it
     bystanders     the stores and named operations of the application that do not lead to it
     rivals         the names of the old nodes that it may have been, if that is ambiguous
-    lost_inputs    the `inputs` that it lacks to continue a store that it looks like, and that no other node continues
+    lost_inputs    the `inputs` that it lacks of an old store that it looks like, if neither has a better match
     """
 
     kind: str

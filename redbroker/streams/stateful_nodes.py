@@ -304,24 +304,12 @@ def match_nodes(
     first by the names that the application has given them, then by the operations around them, and last by generated
     names such as `count-1`. A copy that continues has got its previous name from `stored_layout.py`.
 
-    Only a given name lets a store continue with another input. See `_find_lost_inputs`.
-
     `stored_as` is a node's name in Redis. Its `rivals` are the old nodes that it may have been, if that is ambiguous.
     """
     old_declared = [node for node in used if not is_copy(node)]
     earlier_declared = [node for node in unused if not is_copy(node)]
     declared = [node for node in current if not is_copy(node)]
-    # Inputs can be compared only once they are matched. Each round excludes one more pair, so the loop ends.
-    mismatches: list[_Mismatch] = []
-    while True:
-        matches = _match_declared(old_declared, earlier_declared, declared, mismatches)
-        mismatch = matches.find_first_mismatch()
-        if mismatch is None:
-            break
-        mismatches.append(mismatch)
-    for mismatch in mismatches:
-        if mismatch.old in matches.select_unmatched(old_declared) and matches.get_old(mismatch.new) is None:
-            mismatch.new.lost_inputs = mismatch.lost_inputs
+    matches = _match_with_inputs(old_declared, earlier_declared, declared)
     copies = _Matches([node for node in current if is_copy(node)])
     copies.match_by_name([*used, *reversed(unused)], fits=lambda old, new: is_copy(old))  # the latest one first
     old_names = {new.name: old.name for new in declared if (old := matches.get_old(new))}
@@ -339,6 +327,30 @@ class _Mismatch(NamedTuple):
     old: StatefulNode
     new: StatefulNode
     lost_inputs: list[str]
+
+
+def _match_with_inputs(used: list[StatefulNode], unused: list[StatefulNode], current: list[StatefulNode]) -> _Matches:
+    """Match nodes that are no copies, and set the `lost_inputs` of stores that look like one with other inputs.
+
+    Such a store continues only if neither of the two has a better match, as it does after a changed function. The store
+    for the results of a join by foreign key never does: a reader would get the rows of another join.
+    """
+    # Inputs can be compared only once they are matched. Each round excludes one more pair, so the loop ends.
+    mismatches: list[_Mismatch] = []
+    while True:
+        matches = _match_declared(used, unused, current, mismatches)
+        mismatch = matches.find_first_mismatch()
+        if mismatch is None:
+            break
+        mismatches.append(mismatch)
+    excluded = []
+    for mismatch in mismatches:
+        is_only_match = mismatch.old in matches.select_unmatched(used) and matches.get_old(mismatch.new) is None
+        if is_only_match:
+            mismatch.new.lost_inputs = mismatch.lost_inputs
+        if not is_only_match or mismatch.old.join or mismatch.new.join:
+            excluded.append(mismatch)
+    return _match_declared(used, unused, current, excluded)
 
 
 def _match_declared(

@@ -275,12 +275,9 @@ def filtered(path: str, declared: str = "big small", store: str | None = None) -
         (partners("all"), partial(partners, "active"), "all"),
         (partners("all"), partial(partners, "active", declared="active"), "all"),
         (partners("all", has_names=False), partial(partners, "active", has_names=False), "foreign-join-1"),
-        (filtered("big"), partial(filtered, "small"), "big"),
-        (filtered("big"), partial(filtered, "small", "small"), "big"),
-        (filtered("big", "big"), partial(filtered, "small"), "big"),
     ],
 )
-def test_a_store_without_a_name_does_not_continue_with_another_input(
+def test_the_stored_results_of_a_join_do_not_continue_with_another_join(
     before: Build, make_now: Callable[..., Build], lost: str, by_earlier_version: bool
 ) -> None:
     with pytest.raises(KafkaError, match=f"take over what was stored for '{lost}'.*begin empty with store="):
@@ -288,6 +285,25 @@ def test_a_store_without_a_name_does_not_continue_with_another_input(
     named = Deployed(before, make_now(store="x"), by_earlier_version=by_earlier_version)
     assert named.stored.stored_as()["x"] == "x"
     assert Deployed(before, make_now(store="x"), before).stored.stored_as() == Deployed(before).stored.stored_as()
+
+
+@pytest.mark.parametrize("by_earlier_version", [False, True])
+@pytest.mark.parametrize(
+    ("before", "now", "store"),
+    [
+        (filtered("big"), filtered("small"), "count-1"),
+        (filtered("big"), filtered("small", "small"), "count-1"),
+        (filtered("big", "big"), filtered("small"), "count-1"),
+        (filtered("big"), filtered("small", store="x"), "x"),
+    ],
+)
+def test_a_store_with_another_input_continues_with_a_warning(
+    before: Build, now: Build, store: str, by_earlier_version: bool
+) -> None:
+    deployed = Deployed(before, now, by_earlier_version=by_earlier_version)
+    assert deployed.stored.stored_as()[store] == "count-1"
+    [warning] = deployed.warnings
+    assert warning.startswith(f"The store {store!r} has another input, and keeps what it has stored for 'big'.")
 
 
 def test_a_join_that_begins_anew_does_not_get_the_results_of_the_one_before() -> None:
