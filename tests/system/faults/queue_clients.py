@@ -61,6 +61,7 @@ RECORDS_MAX = 20
 BUSY_MAX = 100
 """The most jobs that a member handles at once."""
 FINISH_S = 60.0
+"""At the end of a run, members give up if the oldest unfinished jobs stay the same for so long."""
 
 Kind = Literal["accept", "release", "reject", "renew"]
 Jobs = list[tuple[int, int]]
@@ -159,12 +160,10 @@ async def engine_members(place: Place) -> None:
         topic = await engine.topics.ensure(place.topic)
         partitions = [(topic, number) for number in range(place.partitions)]
         member = EngineMember(place, engine, topic)
-        finish_s = ENDLESS = float("inf")
-        while time.monotonic() < finish_s and not place.replaced:
-            if place.stop.is_set():
-                finish_s = time.monotonic() + FINISH_S if finish_s == ENDLESS else finish_s
-                if not member.handling and await finished(engine, topic):
-                    break
+        backlog = Backlog(engine, topic)
+        while not place.replaced:
+            if place.stop.is_set() and await backlog.is_over():
+                break
             await member.read(partitions)
         await asyncio.gather(*member.handling)
 
@@ -293,13 +292,30 @@ def values_of(delivery: Delivery) -> dict[int, str]:
     }
 
 
-async def finished(engine: Engine, topic: Topic) -> bool:
-    """Whether all jobs are finished, and no delayed one is left."""
-    try:
-        found = [await state_of(engine, topic, number) for number in range(topic.partitions)]
-    except KafkaError:
-        return False
-    return all(state.first_offset == end and not waiting for state, end, waiting in found)
+class Backlog:
+    """The jobs that are left at the end of a run. On a slow machine, the members need minutes for them."""
+
+    def __init__(self, engine: Engine, topic: Topic) -> None:
+        self._engine = engine
+        self._topic = topic
+        self._first_offsets: list[int] = []
+        self._deadline_s: float | None = None
+
+    async def is_over(self) -> bool:
+        """Whether all jobs are finished and no delayed one is left, or the members make no progress."""
+        now_s = time.monotonic()
+        if self._deadline_s is None:
+            self._deadline_s = now_s + FINISH_S
+        try:
+            found = [await state_of(self._engine, self._topic, number) for number in range(self._topic.partitions)]
+        except KafkaError:
+            return now_s > self._deadline_s
+        first_offsets = [state.first_offset for state, _, _ in found]
+        if first_offsets > self._first_offsets:
+            self._first_offsets = first_offsets
+            self._deadline_s = now_s + FINISH_S
+        is_finished = all(state.first_offset == end and not waiting for state, end, waiting in found)
+        return is_finished or now_s > self._deadline_s
 
 
 async def bounds_of(engine: Engine, topic: Topic, number: int) -> Bounds:
@@ -396,9 +412,9 @@ async def sdk_members(place: Place) -> None:
         await place.stopped()
         in_redis = Engine.open(Settings(storage_url=place.storage, replicas=1))
         async with nullcontext(app.connection.engine) if place.direct else in_redis as engine:
-            topic = await engine.topics.ensure(JOBS)
-            for _ in range(int(FINISH_S / RETRY_S)):
-                if place.replaced or instance_of(app).failure is not None or await finished(engine, topic):
+            backlog = Backlog(engine, await engine.topics.ensure(JOBS))
+            while not place.replaced and instance_of(app).failure is None:
+                if await backlog.is_over():
                     break
                 await asyncio.sleep(RETRY_S)
     finally:

@@ -41,6 +41,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 CLIENT_END_S = 90.0
+MEMBER_END_S = 600.0
+"""The members of the job queue first work off its backlog."""
 CLIENT_GROUPS = 30_001
 DURABLE = (
     *("--appendonly", "yes", "--appendfsync", "always", "--no-appendfsync-on-rewrite", "no", "--repl-timeout", "5"),
@@ -339,8 +341,9 @@ class World:
             for process in clients.values():
                 assert process.stdin
                 process.stdin.close()
-            deadline = time.monotonic() + CLIENT_END_S
+            began_s = time.monotonic()
             for name, process in clients.items():
+                deadline = began_s + (MEMBER_END_S if "-members-" in name else CLIENT_END_S)
                 codes[name] = wait_or_kill(process, max(0.1, deadline - time.monotonic()))
         self.clients.clear()
         return codes
