@@ -615,3 +615,9 @@ def test_an_attempt_that_has_not_begun_needs_the_report_of_a_lost_lock(by: str, 
     unstarted = op("unstarted", "info", "ben", 90, offset=0, attempts=ATTEMPTS - 1, until=43)
     history = in_order(tried("ann", 1, ATTEMPTS - 2), report, unstarted, final(), letter(ATTEMPTS))
     assert check([*OPEN, *history]).valid == is_valid
+
+
+@pytest.mark.parametrize(("first", "is_valid"), [(3, True), (1, False)])
+def test_an_early_fault_excuses_only_the_attempts_before_the_first_delivery(first: int, is_valid: bool) -> None:
+    history = in_order(fault("kill-master", 1, 2), tried("ann", first, first + 2), final(), letter(ATTEMPTS))
+    assert check([*OPEN, *history]).valid == is_valid

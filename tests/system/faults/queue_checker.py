@@ -401,13 +401,21 @@ class QueueChecker:
                     fatal = each.held or not lost
                     self._verdict.add("revived-job", fatal, f"{place}: {by} finished it until {confirmed}, then {each}")
         for attempts in job.letters:
-            unstarted = set(job.unstarted) - {each.attempts for each in job.deliveries}
             # A member may have died before it wrote one down.
-            tried = len(job.deliveries) + len(unstarted) >= ATTEMPTS - 1
+            tried = len(job.deliveries) + len(self._find_excused_attempts(job)) >= ATTEMPTS - 1
             if job.accepts or not (job.rejected or (attempts >= ATTEMPTS and tried)):
                 at = [each.at for each in job.deliveries]
                 fatal = not any(self._may_lose_locks(each.by, min(at), max(at) + LATE_S) for each in job.deliveries)
                 self._verdict.add("needless-letter", fatal, f"{place}: after {attempts} attempts: {job}")
+
+    def _find_excused_attempts(self, job: Job) -> set[int]:
+        """Return the attempts without a delivery that a lost lock explains, or a fault before the first delivery."""
+        excused = set(job.unstarted)
+        if job.deliveries:
+            first = job.first_delivery
+            if self._may_lose_locks(first.by, self._find_ready_time(job), first.at):
+                excused.update(range(1, first.attempts))
+        return excused - {each.attempts for each in job.deliveries}
 
     def is_over(self, log: str, offset: int, value: str) -> bool:
         """Whether a member got this value there, and the job has ended. Then a compaction may have deleted it."""
