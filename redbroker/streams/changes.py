@@ -127,7 +127,13 @@ RULES = (
     Rule(
         "*: store",
         "You add or remove a store or a join of streams, or you change the name that you gave it.",
-        "The application continues with a warning. An added or renamed store begins empty, with the next record.",
+        "The application continues with a warning. A store with a new name begins empty, with the next record.",
+    ),
+    Rule(
+        "",
+        "You remove a store, and add it again under the same name in a later version.",
+        "The application continues with a warning. The store has its old contents, and lacks the records that were"
+        " processed without it.",
     ),
     Rule(
         "",
@@ -182,8 +188,9 @@ RULES = (
     Rule(
         "",
         "You remove a join that has a copy, and add the join again in a later version.",
-        "The join continues with its old copy if it joins by foreign key, or if you removed the copied table together"
-        " with the join. Otherwise, the join counts as one that you add.",
+        "The join continues with its old copy if you removed the copied table together with the join. So does"
+        " `left.join(right, on=…)` with its copy of `left`. If it had a copy of `right`, and you kept that table, the"
+        " start is refused until you give the join another `name=`. Any other join counts as one that you add.",
     ),
     Rule(
         "",

@@ -312,7 +312,12 @@ def _check_change(
 def _describe_change(old: StatefulNode | None, new: StatefulNode, *, lacks_records: bool) -> str | None:
     """Return a warning if a store lacks records that were processed before, or has other functions or another name."""
     if lacks_records:
-        return f"The store {new.name!r} goes on with the next record, and lacks those that were processed without it."
+        message = (
+            f"The store {new.name!r} goes on with the next record, and lacks those that were processed without it."
+        )
+        if old is not None and old.has_state:
+            message += " It still has what it stored before it was removed, which may be outdated."
+        return message
     if old is not None and new.lost_inputs:
         return (
             f"The store {new.name!r} has another input, and keeps what it has stored for"

@@ -461,8 +461,10 @@ class _Matches:
 
         They are paired by name if both have the same names, and otherwise in the order of their declaration.
         """
-        old_groups = _group_by_likeness(self.select_unmatched(old_nodes), likeness)
-        new_groups = _group_by_likeness(self.select_unmatched(self._current), likeness)
+        unmatched_old = self.select_unmatched(old_nodes)
+        unmatched_new = self.select_unmatched(self._current)
+        old_groups = _group_by_likeness(unmatched_old, likeness)
+        new_groups = _group_by_likeness(unmatched_new, likeness)
         for description, old_group in old_groups.items():
             new_group = new_groups.get(description, [])
             if len(old_group) != len(new_group):
@@ -471,8 +473,22 @@ class _Matches:
                 old_group.sort(key=lambda node: node.name)
                 new_group.sort(key=lambda node: node.name)
             for old, new in zip(old_group, new_group, strict=True):
+                if _are_different_joins(old, new, unmatched_old, unmatched_new):
+                    continue
                 if _continues_state(old, new) and self._is_allowed(old, new):
                     self._old_by_id[id(new)] = old
+
+
+def _are_different_joins(
+    old: StatefulNode, new: StatefulNode, old_nodes: list[StatefulNode], new_nodes: list[StatefulNode]
+) -> bool:
+    """Return whether two nodes belong to joins by different foreign keys, and both versions have both joins.
+
+    Then no function has changed, even if one join now has the destinations of the other.
+    """
+    if new.operation not in ("refer", "answer") or old.keys == new.keys:
+        return False
+    return any(node.keys == old.keys for node in new_nodes) and any(node.keys == new.keys for node in old_nodes)
 
 
 def _group_by_likeness(nodes: list[StatefulNode], likeness: Likeness) -> dict[str, list[StatefulNode]]:

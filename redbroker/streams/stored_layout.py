@@ -71,6 +71,8 @@ class _Comparison:
             old_child = self._find_old_operation(child)
             if old_child is not None:
                 layout.homes[child] = self._parts[old_child.name]
+            if child.add_own_copy is not None:
+                layout.uncopyable.add((child.parents[0], child))
             for parent in child.parents:
                 for copy in self._list_stored_copies(parent, child, old_child):
                     if copy.name in layout.partial and child in needs_old_rows and not self._reads(old_child, copy):
@@ -142,12 +144,18 @@ class _Comparison:
         return homes
 
     def _find_old_operation(self, node: Node) -> Operation | None:
-        """Return the operation of the previous version that a join, merge or store continues."""
-        old = self._continued.get((node.state_name, bool(node.stores)))
+        """Return the operation of the previous version that a join, merge or store continues.
+
+        A join by foreign key continues the join whose subscriptions it has. Their store has the name of the join.
+        """
+        has_store = bool(node.stores)
+        old = self._continued.get((node.state_name, has_store))
+        if node.add_own_copy is not None:
+            old = self._continued.get((node.name, True), old)
         if old is None:
             return None
         for operation in self._operations.values():
-            if (operation.named or operation.name) == old.name and bool(operation.stores) == old.has_state:
+            if (operation.named or operation.name) == old.name and bool(operation.stores) == has_store:
                 return operation
         return None
 

@@ -202,6 +202,12 @@ def test_stores_that_begin_anew_or_are_left_are_logged() -> None:
     assert "'x' is not used any more" in left
 
 
+def test_the_warning_says_that_a_store_comes_back_with_its_contents() -> None:
+    [added] = Deployed(counts(USER), counts(USER, ("city", "x"))).warnings
+    [returned] = Deployed(counts(USER, ("city", "x")), counts(USER), counts(USER, ("city", "x"))).warnings
+    assert returned == f"{added} It still has what it stored before it was removed, which may be outdated."
+
+
 def test_a_number_that_passes_to_another_store_has_one_warning() -> None:
     assert Deployed(counts(USER, CITY), counts(CITY)).warnings == [
         "The store 'count-1' continues with the state of 'count-2'. The store that had the name 'count-1' before is not"

@@ -6,6 +6,7 @@ import random
 import re
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import orjson
@@ -13,6 +14,7 @@ import pytest
 
 from redbroker import Consumer, RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.streams.description import Application
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.streams import until_settled
@@ -86,6 +88,10 @@ def look_up_partner(change: Callable[[int], int]) -> Statement:
     return Statement(build, query, has_rows=True)
 
 
+def look_up_both(read: Callable[[str], Any], name: str | None) -> Any:
+    return read("clicks").join(read("a").join(read("b"), pair, name=name), pair, name=name and name * 2)
+
+
 def merge_with_moved(read: Callable[[str], Any], name: str | None) -> Any:
     moved = read("clicks").repartition(name=name and f"{name}-moved").filter(lambda click: False)
     return read("clicks").merge(moved, name=name).to_table(store=name and name * 2).to_stream()
@@ -100,6 +106,7 @@ STATEMENTS = {
     "A": look_up("a"),
     "F": look_up_partner(keep),
     "G": look_up_partner(triple),
+    "K": Statement(look_up_both, lambda rows, key, click: pair(click, pair(rows["a"][key], rows["b"][key]))),
     "L": look_up("b"),
     "M": Statement(merge_with_moved, lambda rows, key, click: click),
     "P": Statement(read_without_join, lambda rows, key, click: click),
@@ -117,6 +124,7 @@ class Deployments:
     has_names: bool = True
     rows: dict[str, Rows] = field(default_factory=lambda: {"a": {}, "b": {}})
     version: str = ""
+    stored: Application = field(default_factory=Application)
     count: int = 0
 
     def build(self, version: str) -> RedBroker:
@@ -141,6 +149,7 @@ class Deployments:
             self.count += 1
             begins_join = any(STATEMENTS[letter].has_rows for letter in set(version) - set(self.version))
             self.version = version
+            self.stored = app.topology.stored
             for topic, rows in self.rows.items():
                 if topic not in app.topology.sources:
                     continue
@@ -160,6 +169,12 @@ class Deployments:
             for key, click in clicks.items()
         ]
         assert await self.read_results(version) == sorted(expected)
+
+    async def restart(self) -> None:
+        """Start the last accepted version again, and check that it has the same layout and stores."""
+        async with self.build(self.version) as app:
+            assert str(app.topology.stored) == str(self.stored)
+            assert app.topology.stored.stored_as() == self.stored.stored_as()
 
     async def read_results(self, version: str) -> list[tuple[str, int]]:
         """Return the results since the last call."""
@@ -199,6 +214,14 @@ async def test_a_join_that_comes_back_goes_on_with_its_copy(
     for version in versions.split():
         await deployments.deploy(version)
     assert "In a replay" not in caplog.text
+
+
+@pytest.mark.parametrize("has_names", [True, False])
+async def test_a_join_by_foreign_key_comes_back_in_place_of_a_join_by_key(valkey: Server, has_names: bool) -> None:
+    deployments = Deployments(valkey.url, has_names=has_names)
+    for version in "FKFK":
+        await deployments.deploy(version)
+        await deployments.restart()
 
 
 @pytest.mark.parametrize("versions", ["S L S S", "S ST TS", "ST T ST TS"])
@@ -312,26 +335,74 @@ async def test_a_lookup_never_gets_the_rows_of_another_join(
     assert unreported == []
 
 
-def draw_change(generator: random.Random, version: str) -> str:
-    """Return the version with one more statement, one less, or the same ones, in any order."""
-    letters = set(version)
+async def test_joins_without_names_are_recognised_by_their_foreign_keys(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Both joins write to one topic, so only their functions show that the clicks now look up the other one."""
+
+    def build(looked_up: str, store: str | None = None) -> RedBroker:
+        app = RedBroker(valkey.url, application_id="shop")
+        orders = app.table("orders", partitions=1)
+        users = app.table("users", partitions=1)
+        clicks = app.stream("clicks", partitions=1)
+        for role in ("buyer", "seller"):
+            joined = orders.join(
+                users, lambda order, user: user, on=itemgetter(role), store=store if role == looked_up else None
+            )
+            joined.to("parties")
+            if role == looked_up:
+                clicks.join(joined, lambda click, user: user).to("seen")
+        return app
+
+    async with build("buyer") as app:
+        await app.send("users", "Ann", key="ann")
+        await app.send("users", "Bob", key="bob")
+        await app.send("orders", {"buyer": "ann", "seller": "bob"}, key="first")
+        await until_settled(app)
+    with pytest.raises(KafkaError, match=r"take over what was stored for 'foreign-join-1'.*store="):
+        async with build("seller"):
+            pass
+    async with build("seller", store="sellers") as app:
+        await app.send("users", "Robert", key="bob")
+        await app.send("users", "Anna", key="ann")
+        await until_settled(app)
+        assert {key: user async for key, user in app.query("sellers").items()} == {"first": "Robert"}
+    assert "another function" not in caplog.text
+
+
+def draw_change(generator: random.Random, accepted: list[str]) -> str:
+    """Return an earlier version, or the last one in any order, with up to two statements added or removed."""
+    if len(accepted) > 1 and generator.random() < 0.3:
+        return generator.choice(accepted[:-1])
+    letters = set(accepted[-1])
+    if generator.random() < 0.3:
+        letters.remove(generator.choice(accepted[-1]))
     if generator.random() < 0.6:
         letters ^= {generator.choice(list(STATEMENTS))}
-    ordered = sorted(letters or version)
+    ordered = sorted(letters or accepted[-1])
     return "".join(generator.sample(ordered, len(ordered)))
 
 
+@pytest.mark.parametrize("has_names", [True, False])
 @pytest.mark.parametrize("seed", [*range(4), *in_long(*range(4, 100))])
-async def test_random_changes_continue_with_right_results_or_are_refused(valkey: Server, seed: int) -> None:
+async def test_random_changes_continue_with_right_results_or_are_refused(
+    valkey: Server, seed: int, has_names: bool
+) -> None:
     generator = random.Random(seed)
-    deployments = Deployments(valkey.url)
-    await deployments.deploy("".join(generator.sample(list(STATEMENTS), 3)))
+    deployments = Deployments(valkey.url, has_names=has_names)
+    accepted = ["".join(generator.sample(list(STATEMENTS), 3))]
+    await deployments.deploy(accepted[0])
     for _ in range(5):
-        version = draw_change(generator, deployments.version)
+        version = draw_change(generator, accepted)
         try:
             await deployments.deploy(version)
+            accepted.append(version)
         except KafkaError as error:
             adds_nothing = set(version) <= set(deployments.version)
-            asks_to_name_copy = re.search(r"unclear|'[\w-]+-copy[\w-]*'", str(error))
-            if adds_nothing or asks_to_name_copy or error.code is not ErrorCode.STREAMS_INVALID_TOPOLOGY:
+            asks_to_name_copy = re.search(r"'[\w-]+-copy[\w-]*'", str(error))
+            doubts_names = has_names and "unclear" in str(error)
+            if adds_nothing or asks_to_name_copy or doubts_names:
                 raise
+            if error.code is not ErrorCode.STREAMS_INVALID_TOPOLOGY:
+                raise
+        await deployments.restart()

@@ -71,6 +71,7 @@ class Layout(Generic[N]):
     copies        by parent, child and the name of a stored group: the stored copies of the parent in that group
     incomplete    the connections (parent, child) in which a new copy would lack rows
     fetchable     those of them in which a new copy can fetch these rows from its table. It is then a partial copy
+    uncopyable    the connections that no copy can replace: those of the responses to a join by foreign key
     partial       the names of the stored copies that are partial
     taken_names   the names that a new copy must not get
     """
@@ -79,6 +80,7 @@ class Layout(Generic[N]):
     copies: dict[tuple[N, N, str], list[str]] = field(default_factory=dict)
     incomplete: set[tuple[N, N]] = field(default_factory=set)
     fetchable: set[tuple[N, N]] = field(default_factory=set)
+    uncopyable: set[tuple[N, N]] = field(default_factory=set)
     partial: set[str] = field(default_factory=set)
     taken_names: set[str] = field(default_factory=set)
 
@@ -140,6 +142,8 @@ def plan_cuts(
     cuts: list[tuple[N, N]] = []
     for node in nodes:
         cut_parents = _choose_cut_parents(node, groups, layout, is_cyclic=node in cyclic)
+        if any((parent, node) in layout.uncopyable for parent in cut_parents):  # the node must go to that parent
+            cut_parents = [parent for parent in node.parents if parent not in cut_parents]
         if (sender := _find_way_home(node, cuts, groups, layout)) is not None:
             cut_parents = list(node.parents)
             groups.merge(node, sender)
