@@ -57,6 +57,11 @@ class BatchSize:
         self._result_counts: Counter[str] = Counter()  # of this batch, by operation
         self._can_divide = False
 
+    @property
+    def result_count(self) -> int:
+        """The results of all operations in the current batch."""
+        return self._result_counts.total()
+
     def begin(self, *, can_divide: bool) -> None:
         """Reset the result counts for a new batch. With `can_divide`, `expect_results` may raise TooManyResults."""
         self._result_counts.clear()

@@ -39,7 +39,7 @@ class Operator:
 
     @property
     def next_due_clock_ms(self) -> float:
-        """The earliest wall-clock time at which `advance` may have work; infinite if no work depends on the clock.
+        """The earliest wall-clock time at which `advance_by_clock` may have work; infinite if there is none.
 
         It is compared with the task's `clock_ms`, and not with the stream time.
         """
@@ -50,6 +50,10 @@ class Operator:
 
         Return True if some of it is left. The task then commits, and calls this again.
         """
+        return False
+
+    async def advance_by_clock(self) -> bool:
+        """Do the work that is due at the task's `clock_ms`. Return True if some of it may be left."""
         return False
 
     async def forward(self, records: Records) -> None:

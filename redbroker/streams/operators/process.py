@@ -185,13 +185,17 @@ class Process(Operator):
         return self._clock_timers.next_due_ms
 
     async def advance(self, now_ms: int) -> bool:
-        """Call `on_timer` for timers that are due by the stream time, then by the clock.
+        """Call `on_timer` for timers that are due by the stream time. Return whether there were any."""
+        return await self._forward_timers(self._timers, now_ms)
 
-        Return whether there were any.
-        """
+    async def advance_by_clock(self) -> bool:
+        """Call `on_timer` for timers that are due by the clock. Return whether there were any."""
+        return await self._forward_timers(self._clock_timers, self._task.clock_ms)
+
+    async def _forward_timers(self, timers: Timers, now_ms: int) -> bool:
+        """Call one chunk of the timers that are due, and forward their results. Return whether there were any."""
         results: list[Row] = []
-        had_timers = await self._call_timers(self._timers, now_ms, results)
-        had_timers |= await self._call_timers(self._clock_timers, self._task.clock_ms, results)
+        had_timers = await self._call_timers(timers, now_ms, results)
         await self.forward(Records.from_rows(results))
         return had_timers
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import nullcontext
@@ -13,6 +14,7 @@ from redbroker.streams.nodes import Delay
 from redbroker.streams.operator import Transform
 from redbroker.streams.operators.sink import Sink
 from redbroker.streams.tasks.diamonds import connect_diamonds
+from redbroker.streams.tasks.due_order import DueOrder
 from redbroker.streams.tasks.held_results import HeldResults
 from redbroker.streams.tasks.mixed import MixedBatches
 from redbroker.streams.tasks.order_check import OrderCheck
@@ -26,8 +28,10 @@ if TYPE_CHECKING:
 
 
 Process = Callable[["Records"], Awaitable[None]]
-EXPIRY_STEPS_MAX = 1_000
-"""Times at which the rows of several stores expire between two commits."""
+STEPS_MAX = 1_000
+"""Due times at which a jump of the stream time stops between two commits."""
+STEP_RESULTS_MAX = 10_000
+"""Results of all operations together, after which no further step is taken before a commit."""
 
 
 class Pipeline:
@@ -36,6 +40,7 @@ class Pipeline:
     sources       the operators that get the records of each topic
     sink_delays   how far the records for each internal topic can be behind the stream time, in ms
     held_results  when the next delayed result for each internal topic is due
+    due_order     where a jump of the stream time must stop, so that delayed results keep their order
     mixed         processes all topics and branches together, if that is possible
     idle_ms       after so long without records, the stream time goes on with the clock; infinite if no operator needs
                   it
@@ -52,11 +57,12 @@ class Pipeline:
         self.sink_delays: dict[str, int] = {}
         self._set_delays(operators)
         self.held_results = HeldResults(operators, self._delays)
+        self.due_order = DueOrder(operators, self._delays)
         task.left_out.install_guards(operators)
         self.sources = {source.topic: operators[source.node] for source in subtopology.sources}
-        self._timed_expiries = [operators[node] for node in operators if node.is_timed and node.arguments.get("ttl")]
+        has_timed_expiries = any(node.is_timed and node.arguments.get("ttl") for node in operators)
         # Within a mixed batch, no row would expire.
-        self.mixed = None if self._timed_expiries else MixedBatches.create_if_possible(subtopology, operators, task)
+        self.mixed = None if has_timed_expiries else MixedBatches.create_if_possible(subtopology, operators, task)
         self.idle_ms = min((node.idle_ms for node in subtopology.nodes if node.idle_ms is not None), default=math.inf)
 
     def _set_delays(self, operators: Mapping[Node, Operator]) -> None:
@@ -102,25 +108,42 @@ class Pipeline:
 
         With `left_out`, results are passed on one by one, without those that have failed.
         """
-        if len(self._timed_expiries) < 2:
-            return await self._advance_operators(now_ms, left_out)
-        # One store must not delete all its rows before another one deletes rows that expire earlier.
-        for _ in range(EXPIRY_STEPS_MAX):
-            due_ms = min(operator.next_due_ms + self._delays[operator] for operator in self._timed_expiries)
-            step_ms = int(min(now_ms, max(0, due_ms)))
-            has_more = await self._advance_operators(step_ms, left_out)
-            if has_more or step_ms == now_ms:
-                return has_more
+        batch = self._task.batch
+        result_limit = batch.result_count + STEP_RESULTS_MAX if self.due_order.has_steps else math.inf
+        for _ in range(STEPS_MAX):
+            step_ms = self.due_order.find_step_ms(now_ms)
+            if step_ms is None:
+                return await self._take_last_step(now_ms, left_out)
+            if await self._take_step(step_ms, left_out) or batch.result_count >= result_limit:
+                break
+        await asyncio.sleep(0)  # within a batch no commit follows, and the event loop must send heartbeats
         return True
 
-    async def _advance_operators(self, now_ms: int, left_out: LeftOut | None) -> bool:
-        """Advance one operator after the other. Return True as soon as one may have more to do."""
+    async def _take_step(self, step_ms: int, left_out: LeftOut | None) -> bool:
+        """Do the work that is due at a time within a jump. Return True if a commit must come before the rest."""
+        for operator, delay in self._delays.items():  # in the order of the topology
+            watermark_ms = step_ms - delay
+            if operator.next_due_ms > watermark_ms or operator in self.due_order.independent:
+                continue
+            with nullcontext() if left_out is None else left_out.guard_temporarily(operator):
+                may_have_more = await operator.advance(watermark_ms)
+            if may_have_more and operator.next_due_ms <= watermark_ms:
+                return True
+            # Failed results are recognized by their numbers. Those after a failure can differ in the next attempt.
+            if left_out is not None and (left_out.results or not left_out.is_complete):
+                return True
+        return False
+
+    async def _take_last_step(self, now_ms: int, left_out: LeftOut | None) -> bool:
+        """Do the rest of what is due, also by the clock. Return True as soon as an operator may have more to do."""
         for operator, delay in self._delays.items():  # in the order of the topology
             if operator.next_due_ms > now_ms - delay and operator.next_due_clock_ms > self._task.clock_ms:
                 continue
             with nullcontext() if left_out is None else left_out.guard_temporarily(operator):
-                if await operator.advance(now_ms - delay):
-                    return True
+                has_more = await operator.advance(now_ms - delay)
+                has_more |= await operator.advance_by_clock()
+            if has_more:
+                return True
         return False
 
 

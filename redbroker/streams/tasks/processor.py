@@ -163,10 +163,25 @@ class Processor:
             for record in batch.split_into_single():
                 await self._advance_before(record.now_ms[0])
                 await task_input.operator.process(record)
+        elif len(context.inputs.by_topic) > 1 or self._pipeline.due_order.has_steps:
+            await self._run_between_due_times(task_input, batch)
         else:
-            if len(context.inputs.by_topic) > 1:
-                await self._advance_before(batch.now_ms[0])
             await task_input.operator.process(batch)
+
+    async def _run_between_due_times(self, task_input: Input, batch: Records) -> None:
+        """Process records of one topic, in chunks within which no timer or expiry of another topic is due."""
+        cap_due_time = self._context.time.cap_due_time
+        now_ms = batch.now_ms
+        start = 0
+        while start < len(now_ms):
+            await self._advance_before(now_ms[start])
+            end_ms = self._pipeline.due_order.find_batch_end_ms(task_input.source.node)
+            end = len(now_ms)
+            if end_ms < math.inf:
+                end = next((index for index in range(start + 1, end) if cap_due_time(now_ms[index]) >= end_ms), end)
+            chunk = batch if end - start == len(now_ms) else batch.select_range(start, end)
+            await task_input.operator.process(chunk)
+            start = end
 
     async def _run_mixed(self, mixed: MixedBatches, order: Sequence[Input], batch: Records) -> None:
         """Process records of several topics together, in chunks within which no window closes."""
