@@ -41,8 +41,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 CLIENT_END_S = 90.0
-MEMBER_END_S = 600.0
-"""The members of the job queue first work off its backlog."""
+BACKLOG_END_S = 600.0
+"""The members of the job queue and the services first work off their backlog. They end when they stop progressing."""
 CLIENT_GROUPS = 30_001
 DURABLE = (
     *("--appendonly", "yes", "--appendfsync", "always", "--no-appendfsync-on-rewrite", "no", "--repl-timeout", "5"),
@@ -343,7 +343,8 @@ class World:
                 process.stdin.close()
             began_s = time.monotonic()
             for name, process in clients.items():
-                deadline = began_s + (MEMBER_END_S if "-members-" in name else CLIENT_END_S)
+                has_backlog = "-members-" in name or "-runs-" in name
+                deadline = began_s + (BACKLOG_END_S if has_backlog else CLIENT_END_S)
                 codes[name] = wait_or_kill(process, max(0.1, deadline - time.monotonic()))
         self.clients.clear()
         return codes
