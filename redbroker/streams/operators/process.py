@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import time
 from bisect import insort
 from collections.abc import Callable
 from itertools import islice
@@ -25,6 +26,11 @@ if TYPE_CHECKING:
 __all__ = ["KeyContext", "Process"]
 
 DUE_MAX = 1_000
+TURN_INTERVAL_S = 0.02
+"""After so long, timers give the event loop a turn. A heartbeat of the group needs several turns."""
+STALLED_SWITCHES_MAX = 1_000
+"""How often the timer of a key may go from the clock to the stream time without getting later, if no record arrives."""
+SWITCHING_KEYS_MAX = 100_000
 LATEST_MS = 1 << 52
 """The latest time: Redis stores those of timers as floating-point numbers."""
 DURATION_MAX_MS = 366 * 86_400_000
@@ -74,6 +80,11 @@ class KeyContext:
         """
         time_ms = self.timestamp_ms if timestamp_ms is None else int(timestamp_ms)
         if not 0 <= time_ms <= LATEST_MS:
+            if timestamp_ms is None:
+                raise ValueError(
+                    f"the time of the timer, {time_ms}, is not a time in ms since 1970, so no result can have it. "
+                    "Fix: pass 0 or more to ctx.set_timer, or timestamp_ms to ctx.forward"
+                )
             raise ValueError(f"timestamp_ms = {timestamp_ms} is wrong: it is a time in ms since 1970")
         self._results.append((self.key, copy_if_mutable(value), time_ms, self._headers, self.now_ms))
 
@@ -83,8 +94,11 @@ class KeyContext:
         It replaces the key's earlier timer. `due_ms` is a time in ms since 1970; what looks like a duration gets a
         warning.
 
-        With `clock=True`, the time of the clock counts instead, also if no records arrive. `on_timer` can set the next
-        timer. That must be later: otherwise the call fails with ValueError.
+        With `clock=True`, the time of the clock counts instead, also if no records arrive.
+
+        `on_timer` can set the next timer. If that is of the same kind, it must be later: otherwise the call fails with
+        ValueError. A timer of the other kind can have any time. But if the two kinds alternate more than 1,000 times
+        without getting later, and no record arrives in between, the call fails, too.
 
         ctx.set_timer(ctx.timestamp_ms + 60_000)
         ctx.set_timer(ctx.clock_ms + 60_000, clock=True)
@@ -131,12 +145,16 @@ class Process(Operator):
         self._on_timer = on_timer
         self._report_failed_timer = task.report_failed_timer
         self._has_warned_of_duration = False
+        self._next_turn_s = 0.0
+        # By key, since the last records: the times of the last switch from the clock, and how many got no later.
+        self._switches: dict[bytes, tuple[tuple[int, int], int]] = {}
 
     async def process(self, records: Records) -> None:
         """Call the function for each record with its key's state, and `on_timer` for timers that are due between.
 
         Then forward what they have passed to `ctx.forward`.
         """
+        self._switches.clear()
         records = self._counts.skip_incomplete(self._name, records)
         fields: list[Any] = list(map(self._key.encode, records.keys))
         await self._store.load(fields)
@@ -212,11 +230,12 @@ class Process(Operator):
         is_by_clock = timers is self._clock_timers
         if is_by_clock:
             done_ms = self._time.now_ms
-        if len(due_timers) == DUE_MAX:  # millions can be due: let the event loop send the group's heartbeats
-            await asyncio.sleep(0)
         await self._store.load([field for _, field in due_timers])
         ctx = KeyContext(results, self._task.clock_ms)
         for due_ms, field in islice(due_timers, DUE_MAX):  # the loop inserts later timers into the list
+            if time.monotonic() >= self._next_turn_s:  # millions can be due, and each call can be slow
+                await asyncio.sleep(0)
+                self._next_turn_s = time.monotonic() + TURN_INTERVAL_S
             key = self._key.decode(field)
             stream_ms = done_ms if is_by_clock else max(due_ms, done_ms)
             stored = self._prepare_context(ctx, field, key, time_ms=due_ms, now_ms=stream_ms, headers=())
@@ -231,6 +250,8 @@ class Process(Operator):
                     [next_timer_ms] = ctx.timer  # None if it was cancelled
                 if next_timer_ms is not None and next_timer_ms <= due_ms:
                     raise ValueError(f"on_timer has set the timer {next_timer_ms} again, which would never end")
+                if is_by_clock and ctx.timer is not None and not ctx.is_by_clock:
+                    self._count_switch(field, due_ms, ctx.timer[0])
                 self._save_context(ctx, field, stored)
             except Exception as error:
                 del results[result_count:]
@@ -244,6 +265,29 @@ class Process(Operator):
             timers.put(field, due_ms)
         self._batch.expect_results(self._name, min(len(due_timers), DUE_MAX))
         return bool(due_timers)
+
+    def _count_switch(self, field: bytes, clock_due_ms: int, stream_due_ms: int | None) -> None:
+        """Note that a timer by the clock has set one by the stream time, or has cancelled it with None.
+
+        Raises ValueError if the key has done so too often without getting later. Records wait until no timer is due, so
+        two timers that keep setting each other would stop the task. Each endless alternation includes this direction.
+        """
+        if stream_due_ms is None:
+            return
+        times_ms = (clock_due_ms, stream_due_ms)
+        stalled_count = 0
+        if field in self._switches:
+            previous_times_ms, stalled_count = self._switches[field]
+            if times_ms <= previous_times_ms:
+                stalled_count += 1
+        elif len(self._switches) >= SWITCHING_KEYS_MAX:
+            self._switches.clear()  # timers that get no later stay the first that are due, so they are counted again
+        self._switches[field] = (times_ms, stalled_count)
+        if stalled_count >= STALLED_SWITCHES_MAX:
+            raise ValueError(
+                f"on_timer keeps alternating between the timers {clock_due_ms} by the clock and {stream_due_ms} by the "
+                "stream time, which would never end. Fix: set a later time"
+            )
 
     def _prepare_context(
         self, ctx: KeyContext, field: bytes, key: Any, time_ms: int, now_ms: int, headers: Headers

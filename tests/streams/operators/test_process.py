@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import time
+from collections import Counter
 from datetime import timedelta
 from typing import Any
 
@@ -212,3 +215,75 @@ async def test_timers_that_are_set_again_fire_in_the_order_of_time(
     for key, period_ms in periods_ms.items():
         expected += [[due_ms, key] for due_ms in range(100 + period_ms, 301, period_ms)]
     assert calls == sorted(expected)
+
+
+async def test_the_event_loop_gets_turns_while_one_timer_repeats(app: RedBroker) -> None:
+    loop = asyncio.get_running_loop()
+    turns = []
+    calls_by_turn = Counter[int]()
+
+    def repeat(key: str, ctx: KeyContext) -> None:
+        calls_by_turn[len(turns)] += 1
+        loop.call_soon(turns.append, None)
+        time.sleep(0.005)
+        ctx.set_timer(ctx.timestamp_ms + 10)
+
+    app.stream("in", partitions=1).process(count, on_timer=repeat).to("out")
+    async with app.test() as t:
+        await send_together(t, "in", [("a", 1, 100), ("b", 0, 400)])
+    assert calls_by_turn.total() == 30
+    assert max(calls_by_turn.values()) <= 5  # a busy machine only makes it fewer
+
+
+@pytest.mark.parametrize("steps_ms", [(0, 0, 0, 0), (-1, -1, -1, -1), (1, 1, -1, -1)])
+async def test_timers_that_alternate_without_end_fail(
+    app: RedBroker, monkeypatch: pytest.MonkeyPatch, steps_ms: tuple[int, ...]
+) -> None:
+    monkeypatch.setattr("redbroker.streams.operators.process.STALLED_SWITCHES_MAX", 5)
+
+    def alternate(key: str, ctx: KeyContext) -> None:
+        ctx.state += 1
+        if ctx.state < 100:  # so that the test ends in any case
+            ctx.set_timer(ctx.timestamp_ms + steps_ms[ctx.state % 4], clock=ctx.state % 2 == 0)
+
+    app.stream("in", partitions=1, dlq="dead").process(count, on_timer=alternate).to("out")
+    async with app.test() as t:
+        await send_together(t, "in", [("a", 1, 1_000), ("b", 0, 2_000)])
+        [dead_letter] = await t.records("dead")
+    assert dead_letter.key == b"a"
+    assert "would never end" in str(dead_letter.headers)
+
+
+@pytest.mark.parametrize(
+    ("stream_step_ms", "clock_step_ms", "call_count"), [(0, 0, 10), (1, 0, 40), (0, 1, 40)], ids=str
+)
+async def test_timers_may_alternate_a_few_times_or_with_later_times(
+    app: RedBroker, monkeypatch: pytest.MonkeyPatch, stream_step_ms: int, clock_step_ms: int, call_count: int
+) -> None:
+    monkeypatch.setattr("redbroker.streams.operators.process.STALLED_SWITCHES_MAX", 5)
+
+    def start(value: int, ctx: KeyContext) -> None:
+        ctx.state = 0
+        ctx.set_timer(100)
+
+    def alternate(key: str, ctx: KeyContext) -> None:
+        ctx.state += 1
+        if ctx.state == call_count:
+            ctx.forward("done")
+        elif ctx.state % 2 == 1:
+            ctx.set_timer(100 + ctx.state * clock_step_ms, clock=True)
+        else:
+            ctx.set_timer(100 + ctx.state * stream_step_ms)
+
+    app.stream("in", partitions=1).process(start, on_timer=alternate).to("out")
+    async with app.test() as t:
+        for _ in range(3):
+            await send_together(t, "in", [("a", 1, 1_000)])
+        assert len(await t.sent("out")) == 3
+
+
+def test_a_result_of_a_timer_before_1970_names_the_time_of_the_timer() -> None:
+    ctx = KeyContext([])
+    ctx.timestamp_ms = -5
+    with pytest.raises(ValueError, match="the timer, -5, is not a time"):
+        ctx.forward("result")
