@@ -60,6 +60,7 @@ class _Comparison:
         """Return what the stored state fixes of the layout."""
         stored_nodes = [*self._old_nodes, *self._previous.unused]
         layout: Layout[Node] = Layout(
+            uncopyable={source.node for source in self._topology.sources.values() if source.has_row_changes},
             partial={node.name for node in stored_nodes if node.arguments.get("is_partial")},
             taken_names={node.name for node in stored_nodes},
         )
@@ -71,8 +72,6 @@ class _Comparison:
             old_child = self._find_old_operation(child)
             if old_child is not None:
                 layout.homes[child] = self._parts[old_child.name]
-            if child.add_own_copy is not None:
-                layout.uncopyable.add((child.parents[0], child))
             for parent in child.parents:
                 for copy in self._list_stored_copies(parent, child, old_child):
                     if copy.name in layout.partial and child in needs_old_rows and not self._reads(old_child, copy):

@@ -14,7 +14,9 @@ import pytest
 
 from redbroker import Consumer, RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.streams.description import Application
+from redbroker.streams.continuation import adopt, adopt_topics
+from redbroker.streams.description import Application, read_application
+from redbroker.streams.stored_layout import lay_out_as_before
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.streams import until_settled
@@ -406,3 +408,91 @@ async def test_random_changes_continue_with_right_results_or_are_refused(
             if error.code is not ErrorCode.STREAMS_INVALID_TOPOLOGY:
                 raise
         await deployments.restart()
+
+
+def draw_table_operations(generator: random.Random) -> list[str]:
+    """Return the operations of a version, such as `fab+`: the function, the left and right table, and `+` for a store.
+
+    The functions `f` and `g` are foreign keys. `k` is a join by key, and `c` counts the groups of such a join.
+    """
+    operations = [function + tables for function in "ffggkc" for tables in ("ab", "ac", "bc", "ba")]
+    drawn = dict.fromkeys(generator.sample(operations, generator.randint(1, 3)))
+    return [operation + generator.choice(["", "+"]) for operation in drawn]
+
+
+def build_table_operations(operations: list[str], *, has_names: bool, url: str | None = None) -> RedBroker:
+    """Build these operations after a join that has a copy."""
+    app = RedBroker(url, application_id="shop")
+    tables = {topic: app.table(topic, partitions=2) for topic in "abc"}
+    app.stream("clicks", partitions=2).join(tables["a"], pair, name="lookup").to("seen")
+    tables["a"].join(tables["b"], pair, on=refer, name="partners").to("partners")
+    for operation in operations:
+        function, left, right = operation[:3]
+        label = operation.removesuffix("+")
+        name = f"join-{label}" if has_names else None
+        store = label if operation.endswith("+") else None
+        on = {"f": refer, "g": lambda row: refer(row + 1)}.get(function)
+        results: Any = tables[left].join(tables[right], pair, on=on, name=name, store=store)
+        if function == "c":
+            results = results.group_by(refer).count()
+        results.to(f"seen-{label}")
+    return app
+
+
+def continue_description(app: RedBroker, previous: Application) -> Application:
+    """Return the description that the start of an app would store, or raise its refusal."""
+    lay_out_as_before(app.topology, previous)
+    topics, _ = adopt_topics(previous, app.topology.describe("shop"))
+    app.topology.move_topics(topics)
+    _, current = adopt(previous, app.topology.describe("shop"))
+    return read_application("shop", current.stored())
+
+
+def list_readers_of_messages(application: Application) -> list[tuple[str, str]]:
+    """Return the operations that write and read each topic of subscriptions, responses or changes of groups."""
+    operations = {operation.name: operation for operation in application.operations()}
+    sinks = [operation for operation in operations.values() if operation.operation == "sink"]
+    writers = {sink.topic: operations[sink.parents[0]].operation for sink in sinks}
+    pairs = []
+    for reader in operations.values():
+        for parent in reader.parents:
+            writer = writers.get(operations[parent].topic)
+            if writer in ("refer", "answer", "group_by"):
+                pairs.append((writer, reader.operation))
+    return pairs
+
+
+@pytest.mark.parametrize("seed", [*range(4), *in_long(*range(4, 80))])
+def test_messages_between_the_steps_of_an_operation_are_never_copied(seed: int) -> None:
+    generator = random.Random(seed)
+    accepted_changes = 0
+    for has_names in [True, False] * 5:
+        stored = Application(id="shop")
+        for _ in range(4):
+            operations = draw_table_operations(generator)
+            try:
+                current = continue_description(build_table_operations(operations, has_names=has_names), stored)
+            except KafkaError as error:
+                if error.code is not ErrorCode.STREAMS_INVALID_TOPOLOGY or "Fix: " not in str(error):
+                    raise
+                continue
+            expected = {("refer", "answer"), ("answer", "join"), ("group_by", "count")}
+            assert set(list_readers_of_messages(current)) <= expected, operations
+            accepted_changes += bool(stored.parts)
+            stored = current
+    assert accepted_changes > 0
+
+
+async def test_a_join_by_foreign_key_replaces_one_with_another_table(valkey: Server) -> None:
+    """The new join takes over the topic of subscriptions in the task of `c`, and needs the older rows of `b`."""
+    rows = {key: index + 1 for index, key in enumerate(KEYS)}
+    async with build_table_operations(["gac", "fab"], has_names=True, url=valkey.url) as app:
+        for key, row in rows.items():
+            await app.send("b", row, key=key)
+        await until_settled(app)
+    async with build_table_operations(["gab+"], has_names=True, url=valkey.url) as app:
+        for key, row in rows.items():
+            await app.send("a", row, key=key)
+        await until_settled(app)
+        expected = {key: pair(row, rows[refer(row + 1)]) for key, row in rows.items()}
+        assert {key: row async for key, row in app.query("gab").items()} == expected

@@ -71,7 +71,8 @@ class Layout(Generic[N]):
     copies        by parent, child and the name of a stored group: the stored copies of the parent in that group
     incomplete    the connections (parent, child) in which a new copy would lack rows
     fetchable     those of them in which a new copy can fetch these rows from its table. It is then a partial copy
-    uncopyable    the connections that no copy can replace: those of the responses to a join by foreign key
+    uncopyable    the sources of the messages between two steps of one operation: subscriptions, responses and changes
+                  of groups. A copy cannot carry these, so their reader is always in their group
     partial       the names of the stored copies that are partial
     taken_names   the names that a new copy must not get
     """
@@ -80,7 +81,7 @@ class Layout(Generic[N]):
     copies: dict[tuple[N, N, str], list[str]] = field(default_factory=dict)
     incomplete: set[tuple[N, N]] = field(default_factory=set)
     fetchable: set[tuple[N, N]] = field(default_factory=set)
-    uncopyable: set[tuple[N, N]] = field(default_factory=set)
+    uncopyable: set[N] = field(default_factory=set)
     partial: set[str] = field(default_factory=set)
     taken_names: set[str] = field(default_factory=set)
 
@@ -142,9 +143,10 @@ def plan_cuts(
     cuts: list[tuple[N, N]] = []
     for node in nodes:
         cut_parents = _choose_cut_parents(node, groups, layout, is_cyclic=node in cyclic)
-        if any((parent, node) in layout.uncopyable for parent in cut_parents):  # the node must go to that parent
-            cut_parents = [parent for parent in node.parents if parent not in cut_parents]
-        if (sender := _find_way_home(node, cuts, groups, layout)) is not None:
+        if not layout.uncopyable.isdisjoint(node.parents):
+            if cut_parents:  # the node stays with its messages, so only its table can be copied
+                cut_parents = [parent for parent in node.parents if parent not in layout.uncopyable]
+        elif (sender := _find_way_home(node, cuts, groups, layout)) is not None:
             cut_parents = list(node.parents)
             groups.merge(node, sender)
         groups.merge(node, *(parent for parent in node.parents if parent not in cut_parents))
