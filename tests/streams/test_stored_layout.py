@@ -496,3 +496,22 @@ async def test_a_join_by_foreign_key_replaces_one_with_another_table(valkey: Ser
         await until_settled(app)
         expected = {key: pair(row, rows[refer(row + 1)]) for key, row in rows.items()}
         assert {key: row async for key, row in app.query("gab").items()} == expected
+
+
+async def test_streams_of_three_tasks_can_be_merged_later(valkey: Server) -> None:
+    topics = ["north", "south", "west"]
+    for is_merged in (False, True):
+        app = RedBroker(valkey.url, application_id="shop")
+        look_up_twice("a", keep).build({"clicks": app.stream("clicks"), "a": app.table("a")}.get, "looked").to("seen")
+        first, *others = streams = [app.stream(topic) for topic in topics]
+        for topic, stream in zip(topics, streams, strict=True):
+            stream.group_by_key().count(store=f"{topic}-counts")
+        if is_merged:
+            first.merge(*others).group_by_key().count(store="all-counts")
+        async with app:
+            for topic in topics:
+                await app.send(topic, 1, key="k0")
+            await until_settled(app)
+            if is_merged:
+                assert await app.query("all-counts").get("k0") == 3
+                assert [await app.query(f"{topic}-counts").get("k0") for topic in topics] == [2, 2, 2]

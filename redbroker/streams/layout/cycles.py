@@ -202,11 +202,11 @@ def _choose_cut_parents(node: N, groups: Groups[N], layout: Layout[N], *, is_cyc
         was_cut = cannot_merge and layout.homes.get(node) in other_homes
         if has_stored_copy or was_cut or (wants_copy and not groups.find_downstream(parent).isdisjoint(others)):
             cut_parents.append(parent)
-    homes = {layout.find_home(groups.get(parent)) for parent in parents} - {""}
-    if not cut_parents and len(homes) > 1:  # two stored groups, of which neither sends to the other
-        first, second = parents
-        stays_with_second = layout.homes.get(node) == layout.find_home(groups.get(second))
-        return [first] if stays_with_second else [second]
+    parent_homes = {parent: home for parent in parents if (home := layout.find_home(groups.get(parent)))}
+    homes = list(dict.fromkeys(parent_homes.values()))
+    if not cut_parents and len(homes) > 1:  # several stored groups, of which none sends to another
+        kept_home = layout.homes[node] if layout.homes.get(node) in homes else homes[0]
+        return [parent for parent, home in parent_homes.items() if home != kept_home]
     return cut_parents
 
 
