@@ -384,7 +384,8 @@ async def test_an_event_is_known_after_a_rename_of_its_group(valkey: Server, url
         return answers
 
     assert await run_service("old", event_count=1) == [True]
-    async with Connection(valkey.url) as connection:
+    # A rename needs Redis. `--through` redirects only `valkey.url`, which the service uses.
+    async with Connection(f"redis://{valkey.address}/0") as connection:
         await connection.engine.topics.reload()
         await rename(connection, "old", "new")
         await connection.engine.offsets.commit("new", [Commit("orders", 0, 0)])

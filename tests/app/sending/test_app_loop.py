@@ -143,6 +143,7 @@ def test_no_call_is_lost_while_the_app_stops_and_starts(valkey: Server, quick_ru
 
     async def stored() -> int:
         async with Connection(valkey.url) as connection:
+            await connection.engine.topics.reload()
             topic = connection.engine.topics.all()["orders"]
             found = await connection.engine.log.bounds([(topic, 0), (topic, 1)])
             return sum(each.high_watermark for each in found if not isinstance(each, KafkaError))
