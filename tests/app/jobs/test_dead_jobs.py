@@ -12,10 +12,12 @@ from redbroker import RedBroker, Retry
 from redbroker.app.jobs import records
 from redbroker.app.jobs.dead_jobs import DeadJobs
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine import Engine
 from redbroker.engine.metadata.configs import QUEUE_CONFIGS
 from redbroker.engine.shares.reader import ShareRules
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.jobs.redis_store import RedisStore
+from redbroker.settings.config import Settings
 from tests.support.reading import reader
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -104,10 +106,10 @@ async def test_a_cancelled_job_gets_no_dead_letter(valkey: Server, copier: str, 
     app = RedBroker(valkey.url)
     jobs = app.queue("jobs", value=int, lock="2s", retry=Retry(attempts=1))
     limits = ShareLimits(lock_ms=1_000, attempts_max=1, dead_letters=True)
-    async with app.sending():
+    async with app.sending(), Engine.open(Settings(storage_url=valkey.url)) as engine:
         await jobs.send(0, result=True)
         job = await jobs.send(1, **options)
-        engine: Any = app.connection.engine
+        await engine.topics.reload()
         topic = engine.topics.get("jobs")
         share = engine.shares.of(topic, 0, "jobs")
         dying = RedisStore(engine, "jobs").create_reader("ann", lambda: ShareRules(limits), print, time.monotonic)

@@ -112,8 +112,8 @@ async def test_a_job_that_is_lost_while_its_status_is_stored_does_not_start(
     service = Service(valkey.url, concurrency=1)
     begin = RedisStore.begin
 
-    async def begin_and_stall(*arguments: Any) -> Any:
-        may_run = await begin(*arguments)
+    async def begin_and_stall(*arguments: Any, **options: Any) -> Any:
+        may_run = await begin(*arguments, **options)
         await service.lose_first_job()
         return may_run
 

@@ -330,16 +330,22 @@ async def test_without_redis_a_question_fails_soon(monkeypatch: pytest.MonkeyPat
                 assert "delivery_timeout_ms" not in str(error.value)
 
 
-async def test_a_job_that_ends_while_redis_is_full_is_not_repeated(valkey: Server, web: RedBroker) -> None:
-    service = Service(valkey.url, drain_s=2)
+async def test_a_job_that_ends_while_redis_is_full_is_not_repeated(
+    valkey: Server, web: RedBroker, caplog: pytest.LogCaptureFixture
+) -> None:
+    is_remote = web.connection.engine.is_remote
+    lock_s = 3 if is_remote else 60  # a job whose result was dropped is shown as running until its lock ends
+    service = Service(valkey.url, drain_s=2, lock=lock_s)
     with contextlib.ExitStack() as full:
         async with service.app:
             job = await service.export.send(3)
             await reaches(web, job.id, "running")
             full.enter_context(configured(valkey, "maxmemory", "1"))
             service.go.set()
+    # A worker stores no result once it has measured that Redis is so far above `maxmemory`.
+    is_dropped = is_remote and "its result was not stored" in caplog.text
     async with service.app:
-        await reaches(web, job.id, "succeeded")
+        await reaches(web, job.id, "failed" if is_dropped else "succeeded")
     assert service.seen == ["began"]
 
 
