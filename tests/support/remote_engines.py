@@ -212,4 +212,5 @@ async def empty(address: str) -> None:
             members = [{"member_id": each.member_id, "group_instance_id": each.instance_id} for each in group.members]
             await remote.brokers.ask("leave_group", group_id=group.group_id, members=members)
         await remote.brokers.ask("delete_groups", groups_names=names)
+        await remote.topics.reload()
         await remote.topics.delete(*remote.topics.all())
