@@ -248,12 +248,17 @@ class QueueChecker:
             case "fault", "invoke":
                 self._broken(op)
             case "healed", _:
-                for each in (*self._disturbed, *self._faults, *self._repeating, *self._replica_faults):
-                    each[1] = min(each[1], op["at"] + AFTER_S)
+                self._end_faults(op["at"] + AFTER_S)
             case "quiet", _:
                 self._quiet = op["at"]
             case "ended", _:
                 self._quiet = None
+
+    def _end_faults(self, end: float) -> None:
+        """Set the end of each fault that has no earlier one."""
+        for faults in (self._disturbed, self._faults, self._repeating, self._replica_faults):
+            for fault in faults:
+                fault[1] = min(fault[1], end)
 
     def _broken(self, op: dict[str, Any]) -> None:
         """A fault begins."""
@@ -415,7 +420,8 @@ class QueueChecker:
             first = job.first_delivery
             if self._may_lose_locks(first.by, self._find_ready_time(job), first.at):
                 excused.update(range(1, first.attempts))
-        return excused - {each.attempts for each in job.deliveries}
+        delivered = {delivery.attempts for delivery in job.deliveries}
+        return excused - delivered
 
     def is_over(self, log: str, offset: int, value: str) -> bool:
         """Whether a member got this value there, and the job has ended. Then a compaction may have deleted it."""
