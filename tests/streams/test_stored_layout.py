@@ -127,6 +127,7 @@ class Deployments:
     rows: dict[str, Rows] = field(default_factory=lambda: {"a": {}, "b": {}})
     version: str = ""
     stored: Application = field(default_factory=Application)
+    has_had_copies: bool = False
     count: int = 0
 
     def build(self, version: str) -> RedBroker:
@@ -152,6 +153,7 @@ class Deployments:
             begins_join = any(STATEMENTS[letter].has_rows for letter in set(version) - set(self.version))
             self.version = version
             self.stored = app.topology.stored
+            self.has_had_copies |= any("original" in operation.arguments for operation in self.stored.operations())
             for topic, rows in self.rows.items():
                 if topic not in app.topology.sources:
                     continue
@@ -403,7 +405,9 @@ async def test_random_changes_continue_with_right_results_or_are_refused(
             adds_nothing = set(version) <= set(deployments.version)
             asks_to_name_copy = re.search(r"'[\w-]+-copy[\w-]*'", str(error))
             doubts_names = has_names and "unclear" in str(error)
-            if adds_nothing or asks_to_name_copy or doubts_names:
+            # stream-changes.md: only an app that has or had copies can remove the last join of two topics.
+            cannot_separate = "and joined them before" in str(error) and not deployments.has_had_copies
+            if (adds_nothing and not cannot_separate) or asks_to_name_copy or doubts_names:
                 raise
             if error.code is not ErrorCode.STREAMS_INVALID_TOPOLOGY:
                 raise
