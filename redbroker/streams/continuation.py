@@ -20,15 +20,8 @@ from redbroker.streams.description import (
     StoredState,
     SubtopologyDescription,
 )
-from redbroker.streams.stateful_nodes import (
-    has_other_records,
-    is_copy,
-    is_numbered,
-    list_destinations,
-    list_stateful_nodes,
-    match_nodes,
-    may_be_renamed,
-)
+from redbroker.streams.matching.matches import has_other_records, match_nodes, may_be_renamed
+from redbroker.streams.matching.stateful_nodes import is_copy, is_numbered, list_destinations, list_stateful_nodes
 
 D = TypeVar("D", bound=Described)
 

@@ -91,7 +91,7 @@ class StoredState(Described):
 class StatefulNode(Described):
     """A store, an internal topic, or a join of tables, described so that it can be found in another topology.
 
-    `stateful_nodes.py` compares these descriptions to decide which stored state a changed app continues with.
+    `matching/` compares these descriptions to decide which stored state a changed app continues with.
 
     kind           `store`, `topic`, or `rows` for a join of tables
     stored_as      its name in Redis, which can differ from its `name` in the topology

@@ -10,7 +10,8 @@ from typing import TYPE_CHECKING
 
 from redbroker.streams.continuation import match_topics
 from redbroker.streams.layout.cycles import Layout
-from redbroker.streams.stateful_nodes import is_copy, list_stateful_nodes, match_nodes
+from redbroker.streams.matching.matches import match_nodes
+from redbroker.streams.matching.stateful_nodes import is_copy, list_stateful_nodes
 from redbroker.streams.values.windowed_key import WindowedSerde
 
 if TYPE_CHECKING:
