@@ -112,7 +112,7 @@ spec:
       - args: [voter, --host, 0.0.0.0, --data-dir, /data/voter]
         env:
         - {name: REDBROKER_ALLOW_ANONYMOUS, value: 'true'}
-        image: redbroker:0.8.0
+        image: redbroker:0.9.0
         name: voter
         ports:
         - {containerPort: 6400, name: voter}
@@ -177,7 +177,7 @@ spec:
       containers:
       - args: [cluster, init, --voters, 'voter-0.voter:6400,voter-1.voter:6400,voter-2.voter:6400', --shard,
           'valkey-0.valkey:6379,valkey-1.valkey:6379,valkey-2.valkey:6379']
-        image: redbroker:0.8.0
+        image: redbroker:0.9.0
         name: cluster-init
         securityContext:
           allowPrivilegeEscalation: false

@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from redbroker.streams.windows import sliding as sliding
     from redbroker.streams.windows import tumbling as tumbling
 
-__version__ = "0.8.0"
+__version__ = "0.9.0"
 
 HOMES = {
     "Aborted": "redbroker.client.errors",
