@@ -68,7 +68,7 @@ class StoreLocation(NamedTuple):
 
 
 class Stores:
-    """Finds the stores of one application, by the description that the process that started last has stored.
+    """Finds the stores of one application, by the description that its latest deployment has stored.
 
     topology   the topology of this process. Stores that it declares are decoded with their declared types, and all
                others as text, JSON or bytes
@@ -98,7 +98,8 @@ class Stores:
         application = await self._load_application()
         stored_names = application.stored_as() | self._topology.stored.stored_as()
         stored_name = stored_names.get(name, name)
-        part = application.part_of(stored_name)
+        # A process that only sends can declare a store before any process runs it. Until then, the store is empty.
+        part = application.part_of(stored_name) or self._topology.stored.part_of(stored_name)
         if part is None or part.stores[stored_name].kind == PRIVATE:
             names = [store_name for other_part in application.parts for store_name in other_part.stores]
             hint = suggest_similar_name(name, names)

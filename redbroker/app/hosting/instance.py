@@ -181,7 +181,7 @@ class Instance:
             self.topics = AppTopics(self.connection.engine, declared.topics, declared.subscriptions, queues)
             self.producer._state.find_or_create_topic = self.topics.find_or_create
             sender.instance = self
-            await wait_for_storage(settings, self._create_topics)
+            await wait_for_storage(settings, partial(self._create_topics, only_sends=only_sends))
             if not only_sends:
                 await self._start_work(stack, settings)
             self._log_work(only_sends=only_sends)
@@ -298,7 +298,7 @@ class Instance:
             if target is not None:
                 check_result_keys(source, target)
 
-    async def _create_topics(self) -> None:
+    async def _create_topics(self, *, only_sends: bool = False) -> None:
         """Create the topics of the app and its streams that are missing, and the share groups of its queues.
 
         The share groups are created this early for two reasons. Commands and metrics then show a queue whose workers
@@ -314,7 +314,7 @@ class Instance:
         for queue in declared.queues.values():
             await queue.create()
         if declared.topology.nodes:
-            await prepare(require_redis(engine), declared.application_id, declared.topology)
+            await prepare(require_redis(engine), declared.application_id, declared.topology, only_sends=only_sends)
 
     def _list_runner_factories(self) -> list[Callable[[], Runner]]:
         """Return a function for each runner that creates it, at the start and for each restart. Streams come last."""

@@ -53,12 +53,15 @@ async def create_joined_topics(engine: Engine, topology: Topology, declared: Map
                 await engine.topics.ensure(name, partition_count, declared[name].configs)
 
 
-async def prepare(engine: Engine, application_id: str, topology: Topology) -> None:
+async def prepare(engine: Engine, application_id: str, topology: Topology, *, only_sends: bool = False) -> None:
     """Compare the topology with the stored one, store its description, and create its topics.
 
     `topology` gets the names that its subtopologies, stores and internal topics have in Redis. Raises
     STREAMS_INVALID_TOPOLOGY if it is wrong or cannot continue with the stored state. Then no description is stored.
+
+    A process that `only_sends` runs no streams, so its start is no deployment: it replaces no stored description.
     """
+    is_deployment = True
     partition_counts: dict[str, int] = {}
     warnings: list[str] = []
     own_sources = [source for source in topology.sources.values() if not source.internal]
@@ -69,6 +72,8 @@ async def prepare(engine: Engine, application_id: str, topology: Topology) -> No
 
         This is called again if another process changes the description meanwhile.
         """
+        nonlocal is_deployment
+        is_deployment = stored is None or not only_sends
         previous = Application(id=application_id) if stored is None else read_application(application_id, stored)
         topology.names = {}
         lay_out_as_before(topology, previous)
@@ -86,26 +91,32 @@ async def prepare(engine: Engine, application_id: str, topology: Topology) -> No
         topology.stored.tables = tables
         # Tables are read from their beginning, so drop the start offsets that a reset has stored for them.
         topology.stored.starts |= {name: [] for name in tables if name in topology.stored.starts}
+        if stored is not None and not is_deployment:
+            return stored
         return topology.stored.stored()  # the description, encoded as bytes
 
     applications = Applications(engine.storage, engine.durability, engine.settings.key_prefix)
     await applications.change(application_id, adopt_stored)
-    for warning in warnings:
-        log.warning("%s", warning)
-    await _create_topics(engine, topology, partition_counts)
+    if is_deployment:
+        for warning in warnings:
+            log.warning("%s", warning)
+        await _create_internal_topics(engine, topology, partition_counts)
+    await _create_named_topics(engine, topology)
 
 
-async def _create_topics(engine: Engine, topology: Topology, partition_counts: Mapping[str, int]) -> None:
-    """Create all topics of a topology that do not exist.
-
-    Internal topics and dead-letter topics also get the configs that they need and lack, even if they exist already.
-    """
+async def _create_internal_topics(engine: Engine, topology: Topology, partition_counts: Mapping[str, int]) -> None:
+    """Create the internal topics that do not exist. Those that exist get the configs that they need and lack."""
     topics = engine.topics
     for name in topology.internal:
         # An internal topic must accept the largest record that the app can read from a source.
         configs = {**WORK_TOPIC_CONFIGS, "max.message.bytes": READABLE_BYTES}
         internal_topic = await topics.ensure(name, partition_counts[name], configs)
         await add_missing_work_configs(topics, internal_topic)
+
+
+async def _create_named_topics(engine: Engine, topology: Topology) -> None:
+    """Create the other topics that do not exist. Dead-letter topics that exist get the configs that they lack."""
+    topics = engine.topics
     for source in topology.sources.values():
         if source.dlq is not None:
             source_topic = await topics.ensure(source.topic)
@@ -116,7 +127,7 @@ async def _create_topics(engine: Engine, topology: Topology, partition_counts: M
             )
             await add_missing_configs(topics, dlq_topic, configs)
     for node in topology.nodes:
-        if node.topic is not None:
+        if node.topic is not None and node.topic not in topology.internal:
             await topics.ensure(node.topic)
 
 

@@ -1,4 +1,4 @@
-"""The topics that the streams of an app create."""
+"""The topics that the streams of an app create, and which starts count as a deployment."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import pytest
 
 from redbroker import Admin, RedBroker
 from tests.support.servers import Server
+from tests.support.streams import until_settled
 
 
 @pytest.mark.parametrize("existing", ["clicks", "users"])
@@ -39,3 +40,57 @@ async def test_a_new_topic_is_not_compacted_within_the_history_of_its_table(
     assert [topics[name].min_compaction_lag_ms for name in ("rates", "existing", "users")] == [86_400_000, 0, 0]
     assert "Topic existing exists without the declared min.compaction.lag.ms=86400000" in caplog.text
     assert "Topic longer" not in caplog.text
+
+
+def build_customers(url: str, *, counts_cities: bool) -> RedBroker:
+    app = RedBroker(url, application_id="shop")
+    customers = app.table("customers", value=str, partitions=1)
+    if counts_cities:
+        customers.group_by(lambda city: city, name="by-city").count(store="cities")
+    return app
+
+
+async def move_to_rome(url: str, customer: str) -> int:
+    """Run the version that counts, and return its count for Rome after one more customer."""
+    async with build_customers(url, counts_cities=True) as app:
+        await app.send("customers", "Rome", key=customer)
+        await until_settled(app)
+        return await app.query("cities").get("Rome")
+
+
+@pytest.mark.virtual_time
+async def test_an_older_sender_removes_no_store(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+    assert await move_to_rome(valkey.url, "ann") == 1
+    web = build_customers(valkey.url, counts_cities=False)
+    async with web.sending():
+        await web.send("customers", "Rome", key="bob")
+        assert await web.query("cities").get("Rome") == 1
+    assert await move_to_rome(valkey.url, "eve") == 3
+    assert "cities" not in caplog.text
+
+
+@pytest.mark.virtual_time
+async def test_a_newer_sender_leaves_the_deployment_to_the_streams(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    def build_clicks(*, counts_pages: bool) -> RedBroker:
+        app = RedBroker(valkey.url, application_id="shop")
+        clicks = app.stream("clicks", value=str, partitions=1)
+        clicks.group_by_key().count(store="users")
+        if counts_pages:
+            clicks.group_by(lambda page: page, name="by-page").count(store="pages")
+            clicks.to("copies")
+        return app
+
+    async with build_clicks(counts_pages=False):
+        pass
+    web = build_clicks(counts_pages=True)
+    async with web.sending():
+        assert await web.query("pages").get("home") is None
+        assert set(web.connection.engine.topics.all()) == {"clicks", "copies"}
+        assert "pages" not in caplog.text
+        async with build_clicks(counts_pages=True) as app:
+            assert "'pages'" in caplog.text
+            await web.send("clicks", "home", key="ann")
+            await until_settled(app)
+        assert await web.query("pages").get("home") == 1
