@@ -43,13 +43,14 @@ def list_table_stores(table: Node) -> list[TableStore]:
 class LookupShape:
     """What a lookup must know of its topology to warn of changes that its records have missed.
 
-    shares_source    its records and the changes of its table can come from the same topic
+    orders_ties      offsets decide whether a record sees a change with the same time: both can come from the same
+                     topic, and no task upstream holds changes back
     stores           those of the task whose input changes the row of the same key, and its joins by foreign key
     windows          the grace and the retention, in ms, of each store of windows that it reads
     fix              what to do if changes come after their records
     """
 
-    shares_source: bool
+    orders_ties: bool
     stores: list[str]
     windows: list[tuple[int, int]]
     fix: str
@@ -59,8 +60,11 @@ def describe_lookup(topology: Topology, lookup: Node) -> LookupShape:
     """Return the shape of a lookup."""
     stream, table = lookup.parents
     delays_ms = _compute_delays(topology)
+    gets_held_changes = any(delays_ms[source.node] is not None for source in _list_sources(topology, table))
     if delays_ms[table] is not None:
         fix = "join the results that make the table as a stream, with before=, after= and grace="
+        if gets_held_changes and delays_ms[table] == 0:  # results of timers, which are in time unless they are held
+            fix += ". If a partition without records has held the change back, RedBroker(…, strict_order=True) helps"
     elif all(node.operation == "table" for node in _list_store_nodes(table)) and not any(
         source.internal for source in _list_sources(topology, table)
     ):
@@ -68,8 +72,9 @@ def describe_lookup(topology: Topology, lookup: Node) -> LookupShape:
     else:
         fix = "write the records that make the table in the order of time, and before those of the stream"
     windows = [node.arguments for node in _list_store_nodes(table) if "retention" in node.arguments]
+    shares_source = not _find_origins(topology, stream).isdisjoint(_find_origins(topology, table))
     return LookupShape(
-        shares_source=not _find_origins(topology, stream).isdisjoint(_find_origins(topology, table)),
+        orders_ties=shares_source and not gets_held_changes,
         stores=_list_same_key_stores(table),
         windows=[(window["grace"], window["retention"]) for window in windows],
         fix=fix,

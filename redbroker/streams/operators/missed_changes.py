@@ -168,7 +168,7 @@ class MissedChanges:
         if self._state.is_expiring:  # the deletion can come after records, but these have not seen the expired row
             return
         # Records of one topic with the same time count in the order of their offsets.
-        tie_ms = 1 if self._shape.shares_source else 0
+        tie_ms = 1 if self._shape.orders_ties else 0
         ranges = [
             TimeRange(key, time_ms + tie_ms, now_ms - 1 if is_same_batch else self._joined.latest_ms)
             for key, time_ms, now_ms in zip(changes.keys, changes.times_ms, changes.now_ms, strict=True)

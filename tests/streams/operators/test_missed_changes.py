@@ -207,3 +207,20 @@ async def test_a_row_that_gets_a_later_version_of_its_referenced_row_warns(
     steps = [("rows", "a", "c", 1_000), ("in", "a", 1, record_ms), ("in", "z", 1, 9_000)]
     await run_with_restarts(valkey.url, declare, loaded, steps)
     assert ("can have missed it" in caplog.text) == is_missed
+
+
+@pytest.mark.parametrize("strict_order", [False, True])
+async def test_a_held_result_of_a_timer_warns_if_a_record_with_its_time_has_missed_it(
+    strict_order: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Both come from one topic. But the timer is in a quiet partition, so offsets do not say which is first."""
+    app = RedBroker(application_id="shop", strict_order=strict_order)
+    clicks = app.stream("in", partitions=2)
+    timeouts = clicks.process(
+        lambda click, ctx: ctx.set_timer(ctx.timestamp_ms + 3000), on_timer=lambda key, ctx: ctx.forward(key)
+    )
+    counts = timeouts.group_by(lambda key: "k2", name="together").count(store="timeouts")
+    steps = [("in", "k3", 1, 0), ("in", "k2", 1, 3000), ("in", "k3", 1, 4000)]
+    rows = await join(app, clicks, counts, steps)
+    assert [row for row in rows if row is not None] == ([1] if strict_order else [])
+    assert ("strict_order=True) helps" in caplog.text) is not strict_order
