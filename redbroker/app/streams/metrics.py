@@ -11,7 +11,7 @@ from prometheus_client.metrics_core import Metric
 OPERATION_COUNTERS = {
     "records": "Records that an operation has processed.",
     "late": "Records that were too late for a window.",
-    "out_of_order": "Delayed results that reached process, to_table or ttl after later ones. They are processed.",
+    "out_of_order": "Delayed results that process, to_table or ttl got after later ones, and records older than a ttl.",
     "skipped": "Records that were skipped: without a key, or wrong.",
     "dead": "Records given up as dead letters. They count before their task commits.",
 }

@@ -36,6 +36,7 @@ LATEST_MS = 1 << 52
 DURATION_MAX_MS = 366 * 86_400_000
 REAL_TIME_MIN_MS = 1_000_000_000_000
 """A timer in 1970 is taken for a duration if it is set after this time, in 2001. Tests often have smaller times."""
+NO_ON_TIMER = "%s has a timer, but has no on_timer, so nothing happens when it is due. Fix: process(…, on_timer=…)"
 
 
 class KeyContext:
@@ -244,6 +245,8 @@ class Process(Operator):
                 if self._on_timer is not None:
                     with treat_cancel_as_failure():
                         self._on_timer(key, ctx)
+                else:  # an earlier version of the app can have set the timer
+                    reminders.warn(NO_ON_TIMER, self._name)
                 # Only a new timer of the same kind, by the clock or by the stream time, can be compared with this one.
                 next_timer_ms = None
                 if ctx.timer is not None and ctx.is_by_clock == is_by_clock:
@@ -314,10 +317,7 @@ class Process(Operator):
             return
         [due_ms] = ctx.timer  # None if it was cancelled; putting None deletes a timer
         if self._on_timer is None and due_ms is not None:
-            reminders.warn(
-                "%s sets a timer, but has no on_timer, so nothing happens when it is due. Fix: process(…, on_timer=…)",
-                self._name,
-            )
+            reminders.warn(NO_ON_TIMER, self._name)
         if due_ms is not None and due_ms <= DURATION_MAX_MS:
             self._warn_if_duration(ctx, due_ms)
         if ctx.is_by_clock:

@@ -5,6 +5,8 @@
 
 Such a result is still processed. With `strict_order`, the quiet partition sends it in time (`deadlines.py`). The check
 runs then too: a producer that is behind can still cause a result whose time has passed.
+
+Any other operation with `ttl` counts only the records that are so far out of order that they expire at once.
 """
 
 from __future__ import annotations
@@ -111,3 +113,37 @@ class OrderCheck:
 
     def _roll_back(self) -> None:
         self._seen = self._accepted
+
+
+class AgeCheck:
+    """Stands before `process` of an operator with `ttl`, and counts the records that are expired when they arrive."""
+
+    def __init__(self, task: TaskContext, node: Node, process: Callable[[Records], Awaitable[None]]) -> None:
+        self._counts = task.counts
+        self._name = node.name
+        self._ttl_ms: int = node.arguments["ttl"]
+        self._process = process
+
+    async def process(self, records: Records) -> None:
+        """Count the expired records, warn of the first one, and pass all of them on."""
+        if records.times_ms != records.now_ms:
+            rows = zip(records.keys, records.values, records.times_ms, records.now_ms, strict=True)
+            expired_times_ms = [
+                time_ms
+                for key, value, time_ms, now_ms in rows
+                if time_ms + self._ttl_ms <= now_ms and key is not None and value is not None
+            ]
+            if expired_times_ms:
+                self._report(expired_times_ms)
+        await self._process(records)
+
+    def _report(self, expired_times_ms: list[int]) -> None:
+        self._counts.add(self._name, "out_of_order", len(expired_times_ms))
+        self._counts.warn(
+            ("expired", self._name),
+            "A record with the time %s is behind the stream time by more than the ttl of %s, so its key can expire at"
+            " once. Such records are counted as out_of_order. Fix: choose a ttl that is longer than your slowest"
+            " producer is behind.",
+            format_time(expired_times_ms[0]),
+            self._name,
+        )

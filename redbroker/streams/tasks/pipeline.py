@@ -17,7 +17,7 @@ from redbroker.streams.tasks.diamonds import connect_diamonds
 from redbroker.streams.tasks.due_order import DueOrder
 from redbroker.streams.tasks.held_results import HeldResults
 from redbroker.streams.tasks.mixed import MixedBatches
-from redbroker.streams.tasks.order_check import OrderCheck
+from redbroker.streams.tasks.order_check import AgeCheck, OrderCheck
 
 if TYPE_CHECKING:
     from redbroker.streams.context import TaskContext
@@ -159,6 +159,8 @@ def _create_operators(
             operator = Transform(partial(_set_back_stream_time, node.delay.max_ms))
         if node in overtakable:  # the method is replaced, because mixed batches call it without the parent
             operator.process = OrderCheck(task, node, operator.process).process  # type: ignore[method-assign]
+        elif node.arguments.get("ttl"):
+            operator.process = AgeCheck(task, node, operator.process).process  # type: ignore[method-assign]
         operators[node] = operator
         # A port is the name of the operator's method that receives the records of one parent.
         for parent, port in zip(node.parents, node.ports, strict=False):

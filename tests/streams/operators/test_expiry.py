@@ -71,3 +71,32 @@ async def test_a_stream_does_not_meet_expired_rows(app: RedBroker, size: int) ->
         for first in range(0, len(orders), size):
             await send_together(t, "orders", orders[first : first + size])
         assert [record.value for record in await t.records("out")] == [b"Ann 7", b"Ann None", None]
+
+
+@pytest.mark.parametrize("size", [1, 5])
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda stream: stream.to_table(store="rows", ttl=TEN),
+        lambda stream: stream.group_by_key().count(store="rows", ttl=TEN),
+    ],
+)
+@pytest.mark.parametrize(("behind_ms", "expired_count"), [(9, 0), (10, 2), (50, 2)])
+async def test_records_that_expire_at_once_are_counted(
+    app: RedBroker,
+    make: Callable[[Stream], Table],
+    size: int,
+    behind_ms: int,
+    expired_count: int,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    make(app.stream("in", partitions=1))
+    old_ms = 100 - behind_ms
+    records = [("z", 1, 100), ("a", 1, old_ms), ("a", 1, old_ms), ("b", None, old_ms), ("z", 1, 100)]
+    async with app.test() as t:
+        for first in range(0, len(records), size):
+            await send_together(t, "in", records[first : first + size])
+        has_row = await app.query("rows").get("a") is not None
+        assert has_row == (expired_count == 0)
+        assert app.health()["streams"]["operations"]["rows"]["out_of_order"] == expired_count
+    assert caplog.text.count("more than the ttl of rows") == min(1, expired_count)

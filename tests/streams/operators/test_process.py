@@ -16,7 +16,7 @@ from redbroker.client.clock import ManualClock
 from redbroker.streams.operators.process import KeyContext
 from tests.support.apps import host_of, instance_of
 from tests.support.servers import Server
-from tests.support.streams import send_together, values
+from tests.support.streams import send_together, until_settled, values
 from tests.support.waiting import until
 
 
@@ -287,3 +287,18 @@ def test_a_result_of_a_timer_before_1970_names_the_time_of_the_timer() -> None:
     ctx.timestamp_ms = -5
     with pytest.raises(ValueError, match="the timer, -5, is not a time"):
         ctx.forward("result")
+
+
+@pytest.mark.virtual_time
+async def test_a_stored_timer_warns_if_on_timer_was_removed(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+    async def run(function: Any, on_timer: Any, time_ms: int) -> None:
+        app = RedBroker(valkey.url, application_id="shop")
+        app.stream("in", partitions=1).process(function, on_timer=on_timer, store="abandoned")
+        async with app:
+            await app.send("in", 1, key="a", timestamp_ms=time_ms)
+            await until_settled(app)
+
+    await run(count, on_timer=lambda key, ctx: None, time_ms=0)
+    assert "has no on_timer" not in caplog.text
+    await run(lambda value, ctx: None, on_timer=None, time_ms=100)
+    assert "abandoned has a timer, but has no on_timer" in caplog.text
