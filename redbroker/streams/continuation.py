@@ -455,10 +455,12 @@ def _check_store(
         change = f"is made of {_join_names(new.origins)}, and was made of {_join_names(old.origins)}"
     elif old_part.name != part.name:
         change = f"gets its records from {_join_names(part.topics)}, and got them from {_join_names(old_part.topics)}"
-    elif (old.operation, old.kind) != (new.operation, new.kind):
+    elif old.operation != new.operation:
         change = f"belongs to {new.operation}, and belonged to {old.operation}"
     elif old.window != new.window:
         change = "has other windows than before"
+    elif old.kind != new.kind:
+        change = f"stores its rows as {new.kind}, and stored them as {old.kind}"
     elif (old.key, old.value) != (new.key, new.value):
         change = f"has keys and values as {new.key} and {new.value}, and had {old.key} and {old.value}"
     else:

@@ -22,6 +22,7 @@ from redbroker.streams.description import PRIVATE, Application, read_application
 from redbroker.streams.stores.key_window import decode_windows
 from redbroker.streams.stores.store import TIME
 from redbroker.streams.values.serdes import BYTES, Serde
+from redbroker.streams.values.stored_fields import reminders
 from redbroker.streams.values.windowed_key import WindowedKey, get_partitioning_bytes, make_windowed_serde
 from redbroker.streams.windows import make_window_end_function
 from redbroker.wire.partitioner import choose_partition
@@ -87,6 +88,7 @@ class Stores:
         self._serdes = {"text": topology.types.key, "json": topology.types.value, "bytes": BYTES}
         self._serdes |= {f"windows of {name}": make_windowed_serde(serde) for name, serde in self._serdes.items()}
         self._application: Application | None = None
+        self._written_stores: set[str] = set()  # by their names in Redis
         self._loaded_at_s = 0.0
 
     async def find(self, name: str) -> StoreLocation:
@@ -107,6 +109,13 @@ class Stores:
                 ErrorCode.RESOURCE_NOT_FOUND,
                 f"The application {self._application_id} has no store {name!r} for queries{hint}",
             )
+        if stored_name not in self._written_stores:
+            reminders.warn(
+                "The version of %s that started last does not write the store %r, so queries get old values or none."
+                " Fix: query a store that it writes, or deploy a version that has this one",
+                self._application_id,
+                name,
+            )
         store = part.stores[stored_name]
         if store.kind not in KINDS or not {store.key, store.value} <= self._serdes.keys():
             raise make_later_version_error(f"The store {name!r} has an unknown form")
@@ -126,7 +135,11 @@ class Stores:
         """Return the stored description, which is cached for a few seconds. Raises RESOURCE_NOT_FOUND without one."""
         if self._application is None or time.monotonic() - self._loaded_at_s > DESCRIPTION_CACHE_S:
             description_json = await self._applications.read(self._application_id)
-            if description_json is None:
+            if description_json is not None:
+                self._application = read_application(self._application_id, description_json)
+            elif self._topology.stored.parts and not (self._application and self._application.parts):
+                self._application = Application(id=self._application_id)  # this process only sends, and came first
+            else:
                 application_ids = await self._applications.all()
                 hint = suggest_similar_name(
                     self._application_id, application_ids, ". `redbroker streams list` shows all."
@@ -134,7 +147,7 @@ class Stores:
                 raise KafkaError(
                     ErrorCode.RESOURCE_NOT_FOUND, f"No stream application {self._application_id!r} has run{hint}"
                 )
-            self._application = read_application(self._application_id, description_json)
+            self._written_stores = {name for operation in self._application.operations() for name in operation.stores}
             self._loaded_at_s = time.monotonic()
         return self._application
 
@@ -152,6 +165,9 @@ class Query:
 
     It can be created before the app has a connection. The keys of windows are `WindowedKey(key, start_ms, end_ms)`, as
     in the results of the operation.
+
+    A process rereads the partitions and windows of a store every 5 seconds. If you change these after a reset, wait
+    that long before you start the new version. Otherwise running readers can miss keys, or label windows wrongly.
 
     spend = app.query("spend")
     total = await spend.get("u42")

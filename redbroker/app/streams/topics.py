@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import logging
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.app.retries import FAILURE_BYTES_MAX
@@ -16,6 +17,7 @@ from redbroker.app.topics.own_topics import (
     add_missing_work_configs,
     build_dead_letter_configs,
 )
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.streams.applications import Applications
 from redbroker.streams.continuation import adopt, adopt_topics
 from redbroker.streams.description import Application, read_application
@@ -59,9 +61,9 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
     `topology` gets the names that its subtopologies, stores and internal topics have in Redis. Raises
     STREAMS_INVALID_TOPOLOGY if it is wrong or cannot continue with the stored state. Then no description is stored.
 
-    A process that `only_sends` runs no streams, so its start is no deployment: it replaces no stored description.
+    A process that `only_sends` runs no streams, so its start is no deployment: it only gets the names for its
+    queries, and creates the topics that the application has named.
     """
-    is_deployment = True
     partition_counts: dict[str, int] = {}
     warnings: list[str] = []
     own_sources = [source for source in topology.sources.values() if not source.internal]
@@ -72,8 +74,6 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
 
         This is called again if another process changes the description meanwhile.
         """
-        nonlocal is_deployment
-        is_deployment = stored is None or not only_sends
         previous = Application(id=application_id) if stored is None else read_application(application_id, stored)
         topology.names = {}
         lay_out_as_before(topology, previous)
@@ -91,17 +91,30 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
         topology.stored.tables = tables
         # Tables are read from their beginning, so drop the start offsets that a reset has stored for them.
         topology.stored.starts |= {name: [] for name in tables if name in topology.stored.starts}
-        if stored is not None and not is_deployment:
-            return stored
         return topology.stored.stored()  # the description, encoded as bytes
 
     applications = Applications(engine.storage, engine.durability, engine.settings.key_prefix)
-    await applications.change(application_id, adopt_stored)
-    if is_deployment:
+    if only_sends:
+        with _advise_sender():
+            await adopt_stored(await applications.read(application_id))
+    else:
+        await applications.change(application_id, adopt_stored)
         for warning in warnings:
             log.warning("%s", warning)
         await _create_internal_topics(engine, topology, partition_counts)
     await _create_named_topics(engine, topology)
+
+
+@contextlib.contextmanager
+def _advise_sender() -> Iterator[None]:
+    """Add to a refusal that the reset that it advises would delete the state of the processes that run the streams."""
+    try:
+        yield
+    except KafkaError as error:
+        if error.code is not ErrorCode.STREAMS_INVALID_TOPOLOGY:
+            raise
+        advice = "This process only sends. If its code is older than that of the running streams, update it instead."
+        raise KafkaError(error.code, f"{error.message.removesuffix('.')}. {advice}") from None
 
 
 async def _create_internal_topics(engine: Engine, topology: Topology, partition_counts: Mapping[str, int]) -> None:

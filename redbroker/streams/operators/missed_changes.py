@@ -200,7 +200,7 @@ class MissedChanges:
                 "A record with the time %s got no row in %s, but its row can have been deleted after that time."
                 " Fix: %s.",
                 missed.first_ms - 1,
-                "keep earlier rows, with app.table(…, history=…)",
+                "keep earlier rows, with app.table(…, history=…) and without ttl=",
             )
 
     def check_closed(self, records: Records) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker import Admin, RedBroker
+from redbroker import Admin, KafkaError, RedBroker, tumbling
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
@@ -88,9 +88,41 @@ async def test_a_newer_sender_leaves_the_deployment_to_the_streams(
     async with web.sending():
         assert await web.query("pages").get("home") is None
         assert set(web.connection.engine.topics.all()) == {"clicks", "copies"}
-        assert "pages" not in caplog.text
+        assert "does not write the store 'pages'" in caplog.text
+        caplog.clear()
         async with build_clicks(counts_pages=True) as app:
             assert "'pages'" in caplog.text
             await web.send("clicks", "home", key="ann")
             await until_settled(app)
         assert await web.query("pages").get("home") == 1
+
+
+def build_windows(url: str, size: str | None) -> RedBroker:
+    app = RedBroker(url, application_id="shop")
+    clicks = app.stream("clicks", partitions=1).group_by_key()
+    (clicks if size is None else clicks.windowed_by(tumbling(size))).count(store="visits")
+    return app
+
+
+@pytest.mark.virtual_time
+async def test_a_sender_that_starts_first_does_not_bind_the_streams(valkey: Server) -> None:
+    web = build_windows(valkey.url, None)
+    async with web.sending():
+        assert await web.query("visits").get("ann") is None
+    async with build_windows(valkey.url, "1m") as app:
+        assert await app.query("visits").windows("ann") == {}
+    with pytest.raises(KafkaError, match=r"has other windows than before.*reset shop`\. This process only sends"):
+        async with build_windows(valkey.url, None).sending():
+            pass
+
+
+@pytest.mark.virtual_time
+async def test_a_query_of_a_store_that_is_not_written_any_more_warns(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    await move_to_rome(valkey.url, "ann")
+    async with build_customers(valkey.url, counts_cities=False) as app:
+        assert await app.query("customers").get("ann") == "Rome"
+        assert "does not write" not in caplog.text
+        assert await app.query("cities").get("Rome") == 1
+        assert "does not write the store 'cities'" in caplog.text

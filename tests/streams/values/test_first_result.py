@@ -52,7 +52,7 @@ async def test_a_timer_without_on_timer_gets_one_warning(caplog: pytest.LogCaptu
     app = RedBroker(application_id="shop", num_partitions=1)
     app.stream("orders").process(lambda value, ctx: ctx.set_timer(ctx.timestamp_ms), store="forgotten")
     await send_three(app, "orders")
-    assert caplog.text.count("forgotten sets a timer") == 1
+    assert caplog.text.count("forgotten has a timer") == 1
 
 
 @pytest.mark.parametrize(
