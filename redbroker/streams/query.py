@@ -71,23 +71,31 @@ class StoreLocation(NamedTuple):
 class Stores:
     """Finds the stores of one application, by the description that its latest deployment has stored.
 
-    topology   the topology of this process. Stores that it declares are decoded with their declared types, and all
-               others as text, JSON or bytes
-    reads      a stream task passes this, so that its reads are retried while Redis is unreachable
+    topology    the topology of this process. Stores that it declares are decoded with their declared types, and all
+                others as text, JSON or bytes
+    reads       a stream task passes this, so that its reads are retried while Redis is unreachable
+    on_change   is called with the first description, and with each one that differs from the previous one
     """
 
     def __init__(
-        self, engine: Engine, application_id: str, topology: Topology, reads: StateReads | None = None
+        self,
+        engine: Engine,
+        application_id: str,
+        topology: Topology,
+        reads: StateReads | None = None,
+        on_change: Callable[[Application], None] = lambda application: None,
     ) -> None:
         self.call = (reads or engine.storage).call
         self.engine = engine
         self._application_id = application_id
         self._topology = topology
+        self._on_change = on_change
         self._prefix = engine.settings.key_prefix
         self._applications = Applications(engine.storage, engine.durability, self._prefix)
         self._serdes = {"text": topology.types.key, "json": topology.types.value, "bytes": BYTES}
         self._serdes |= {f"windows of {name}": make_windowed_serde(serde) for name, serde in self._serdes.items()}
         self._application: Application | None = None
+        self._description_json: bytes | None = None
         self._written_stores: set[str] = set()  # by their names in Redis
         self._loaded_at_s = 0.0
 
@@ -127,7 +135,7 @@ class Stores:
         get_window_end = make_window_end_function(store.window) if store.kind == "windows" else int
         tasks = [
             TaskKeys(self._prefix, self._application_id, part.name, partition, stored_names)
-            for partition in range(part.partitions)
+            for partition in range(part.partitions or 1)  # 0: its topics do not exist yet
         ]
         return StoreLocation(store.kind, key, value, get_window_end, tasks)
 
@@ -137,6 +145,9 @@ class Stores:
             description_json = await self._applications.read(self._application_id)
             if description_json is not None:
                 self._application = read_application(self._application_id, description_json)
+                if description_json != self._description_json:
+                    self._on_change(read_application(self._application_id, description_json))
+                    self._description_json = description_json
             elif self._topology.stored.parts and not (self._application and self._application.parts):
                 self._application = Application(id=self._application_id)  # this process only sends, and came first
             else:

@@ -17,6 +17,7 @@ from redbroker.streams.query import StoreReads, Stores
 
 if TYPE_CHECKING:
     from redbroker.app.config import AppConfig
+    from redbroker.streams.description import Application
 
 
 class Host:
@@ -105,7 +106,15 @@ class Host:
         """Return the reader of the streams' stores for a query. From another event loop, it reads through the app's."""
         engine = require_redis(self.connection.engine)
         if self._stores is None or self._stores.engine is not engine:
-            self._stores = Stores(engine, self.declared.application_id, self.declared.topology)
+            declared = self.declared
+            self._stores = Stores(engine, declared.application_id, declared.topology, on_change=self._follow_deployment)
         if self.calls.loop in (None, get_running_loop_or_none()):
             return self._stores
         return DistantStores(self._stores, self.calls)
+
+    def _follow_deployment(self, stored: Application) -> None:
+        """Update the names of the stores if this process only sends. One that runs streams keeps those of its start."""
+        if self.declared.topology.nodes and self.instance.only_sends:
+            from redbroker.app.streams.topics import follow_deployment
+
+            follow_deployment(self.declared.topology, stored)

@@ -90,6 +90,7 @@ class Instance:
         self._restartable_runners: list[RestartableRunner] = []
         self._sending_watch = StallWatch("The app", lambda: self.producer._list_due_steps())
         self.stream_defaults: dict[str, Any] = {}  # for the consumer of the streams, unless the app has these settings
+        self.only_sends = False
         self.restarts_failed_runners = False  # otherwise the caller watches the supervisor
         self.on_prepared: Callable[[], object] = lambda: None  # topics and groups exist, and no hook has run
         self.on_work: Callable[[], object] = lambda: None  # hooks have run, and no runner has begun
@@ -158,6 +159,7 @@ class Instance:
         declared = self._declared
         sender = self._sender
         settings = self.connection.settings
+        self.only_sends = only_sends
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(sender.calls.mark_stopped)
             if declared.topology.nodes and is_kafka(settings.storage_url) and not self.under_test:

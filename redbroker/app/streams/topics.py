@@ -36,7 +36,7 @@ log = logging.getLogger("redbroker.streams.continuation")
 async def create_joined_topics(engine: Engine, topology: Topology, declared: Mapping[str, DeclaredTopic]) -> None:
     """Create missing topics without `partitions=` with as many partitions as the topics that they are joined with.
 
-    The cluster's `num.partitions` may have changed since those were created.
+    The cluster's `num.partitions` may have changed since those were created. If none exists, `partitions=` decides.
     """
     for joined_topics in topology._list_joined_topics():
         missing_names = []
@@ -47,6 +47,9 @@ async def create_joined_topics(engine: Engine, topology: Topology, declared: Map
                 missing_names.append(name)
             else:
                 partition_counts.add(topic.partitions)
+        if not partition_counts:
+            declared_counts = [declared[name].new_partitions for name in missing_names if name in declared]
+            partition_counts = {count for count in declared_counts if count is not None}
         if len(partition_counts) != 1:
             continue
         [partition_count] = partition_counts
@@ -105,6 +108,25 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
     await _create_named_topics(engine, topology)
 
 
+def follow_deployment(topology: Topology, stored: Application) -> None:
+    """Find the stores of a process that only sends again, after a reset or a deployment has changed the description.
+
+    If its code does not fit any more, it finds stores by their names alone, like a process that declares no streams.
+    """
+    parts = [*topology.stored.parts, *stored.parts]
+    partition_counts = {topic: part.partitions for part in parts for topic in part.topics}
+    topology.names = {}
+    try:
+        lay_out_as_before(topology, stored)
+        internal_topics, _ = adopt_topics(stored, topology.describe(stored.id))
+        topology.move_topics(internal_topics)
+        topology.names, topology.stored = adopt(stored, topology.describe(stored.id, partition_counts))
+    except KafkaError:
+        topology.stored = Application(id=stored.id)
+        message = "The streams of %s run with code that does not fit this process, which only sends. Fix: update it"
+        log.warning(message, stored.id)
+
+
 @contextlib.contextmanager
 def _advise_sender() -> Iterator[None]:
     """Add to a refusal that the reset that it advises would delete the state of the processes that run the streams."""
@@ -113,7 +135,7 @@ def _advise_sender() -> Iterator[None]:
     except KafkaError as error:
         if error.code is not ErrorCode.STREAMS_INVALID_TOPOLOGY:
             raise
-        advice = "This process only sends. If its code is older than that of the running streams, update it instead."
+        advice = "This process only sends. If the streams run with newer code, update it instead."
         raise KafkaError(error.code, f"{error.message.removesuffix('.')}. {advice}") from None
 
 

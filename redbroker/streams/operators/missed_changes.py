@@ -196,10 +196,15 @@ class MissedChanges:
         ]
         missed = None if self._has_warned else self._deleted.find(ranges)
         if missed is not None:
+            self.warn_of_deleted_row(missed.first_ms - 1)
+
+    def warn_of_deleted_row(self, time_ms: int) -> None:
+        """Warn that the record with this time has got no row, although there may have been one at that time."""
+        if not self._has_warned:
             self._warn(
                 "A record with the time %s got no row in %s, but its row can have been deleted after that time."
                 " Fix: %s.",
-                missed.first_ms - 1,
+                time_ms,
                 "keep earlier rows, with app.table(…, history=…) and without ttl=",
             )
 

@@ -109,6 +109,17 @@ class TableLookup(Operator):
         for horizon in self._horizons:  # the table keeps deleted rows for all others
             records = records.select_where(list(map(horizon.is_overdue, records.times_ms, records.now_ms)))
         missed.check_deleted(records)
+        if not self.is_delayed:  # otherwise the table keeps expired rows for them
+            self._check_expired_rows(missed, records)
+
+    def _check_expired_rows(self, missed: MissedChanges, records: Records) -> None:
+        """Warn of a row that has expired after a record's time. `missed` gets its deletion only after this batch."""
+        for key, time_ms, now_ms in zip(records.keys, records.times_ms, records.now_ms, strict=True):
+            if key is None or time_ms >= now_ms:  # `_count_late` has loaded the rows of all others
+                continue
+            if any(view.has_expired_between(key, time_ms, now_ms) for view in self.store_views):
+                missed.warn_of_deleted_row(time_ms)
+                return
 
     def _count_late_changes(self, changes: Records) -> None:
         """Count the changes of a versioned table that come after a record that should have seen them, of any key."""

@@ -68,6 +68,10 @@ class View(RowLookup, Protocol):
         rows = await self.look_up_with_times(records)
         return [row is not None and row.time_ms > time_ms for row, time_ms in zip(rows, records.times_ms, strict=True)]
 
+    def has_expired_between(self, key: Any, first_ms: int, last_ms: int) -> bool:
+        """Return whether a loaded key has a row that is still stored, but has expired after `first_ms` by `last_ms`."""
+        return False
+
 
 class StoredView(View):
     """Reads a table that has a store.
@@ -97,6 +101,12 @@ class StoredView(View):
         """Return the encoded value of a loaded key, without its time; None if the table does not have it."""
         stored = self._store.get(self._encode(key) or b"")
         return stored and stored[TIME.size :]
+
+    def has_expired_between(self, key: Any, first_ms: int, last_ms: int) -> bool:
+        if self._ttl_ms is None or (field := self._encode(key)) is None:
+            return False
+        stored = self._store.get(field)
+        return stored is not None and first_ms < TIME.unpack_from(stored)[0] + self._ttl_ms <= last_ms
 
     async def look_up(self, records: Records) -> list[Any]:
         """Return the decoded row for each record; None if it is missing, or has expired by the record's stream time."""

@@ -5,6 +5,10 @@ from __future__ import annotations
 import pytest
 
 from redbroker import Admin, KafkaError, RedBroker, tumbling
+from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.positions import Position
+from redbroker.admin.streams import reset_application
+from redbroker.streams import query
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
@@ -126,3 +130,53 @@ async def test_a_query_of_a_store_that_is_not_written_any_more_warns(
         assert "does not write" not in caplog.text
         assert await app.query("cities").get("Rome") == 1
         assert "does not write the store 'cities'" in caplog.text
+
+
+def build_unnamed_counts(url: str, topics: str) -> RedBroker:
+    app = RedBroker(url, application_id="shop")
+    for topic in topics:
+        app.stream(topic, partitions=1).group_by_key().count()
+    return app
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("is_reset", [False, True])
+async def test_a_running_sender_finds_its_stores_after_a_deployment(
+    valkey: Server, is_reset: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The sender's `count-1` counts y. Whether that has this name in Redis changes while the sender runs."""
+    monkeypatch.setattr(query, "DESCRIPTION_CACHE_S", -1)
+    if is_reset:
+        async with build_unnamed_counts(valkey.url, "xy"):
+            pass
+    web = build_unnamed_counts(valkey.url, "yx")
+    async with web.sending():
+        assert await web.query("count-1").get("y") is None
+        if is_reset:
+            await reset_application(OverRedis(web.connection.engine), "shop", Position("start"))
+        async with build_unnamed_counts(valkey.url, "yx" if is_reset else "xy") as app:
+            for topic in "xy":
+                await app.send(topic, 1, key=topic)
+            await until_settled(app)
+        assert await web.query("count-1").get_many(["x", "y"]) == {"y": 1}
+
+
+@pytest.mark.virtual_time
+async def test_a_sender_whose_code_no_longer_fits_warns_and_reads_by_name(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    web = build_windows(valkey.url, "1h")
+    async with web.sending():
+        async with build_windows(valkey.url, "1m") as app:
+            await app.send("clicks", 1, key="ann", timestamp_ms=0)
+            await until_settled(app)
+        [window] = await web.query("visits").windows("ann")
+    assert window.end_ms == 60_000
+    assert "does not fit this process" in caplog.text
+
+
+async def test_two_missing_topics_that_are_joined_get_the_declared_partitions(valkey: Server) -> None:
+    app = RedBroker(valkey.url, application_id="shop", num_partitions=5)
+    app.stream("clicks", partitions=3).join(app.table("users"), lambda click, user: user).to("known")
+    async with app.sending():
+        assert app.connection.engine.topics.all()["users"].partitions == 3

@@ -224,3 +224,14 @@ async def test_a_held_result_of_a_timer_warns_if_a_record_with_its_time_has_miss
     rows = await join(app, clicks, counts, steps)
     assert [row for row in rows if row is not None] == ([1] if strict_order else [])
     assert ("strict_order=True) helps" in caplog.text) is not strict_order
+
+
+@pytest.mark.parametrize("is_backlog", [False, True])
+@pytest.mark.parametrize(("time_ms", "is_missed"), [(6, True), (10, False)])
+async def test_a_record_before_the_expiry_of_its_row_warns(
+    app: RedBroker, time_ms: int, is_missed: bool, is_backlog: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    steps = [("rows", "a", 1, 0), ("in", "a", 1, 5), ("in", "b", 1, 15), ("in", "a", 1, time_ms)]
+    table = app.table("rows", partitions=1, ttl="10ms")
+    assert await join(app, app.stream("in", partitions=1), table, steps, is_backlog=is_backlog) == [1, None, None]
+    assert caplog.text.count("can have been deleted") == is_missed
