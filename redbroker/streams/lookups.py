@@ -68,7 +68,7 @@ def describe_lookup(topology: Topology, lookup: Node) -> LookupShape:
     elif all(node.operation == "table" for node in _list_store_nodes(table)) and not any(
         source.internal for source in _list_sources(topology, table)
     ):
-        fix = "let records wait for changes, with history= of the table and grace= of the join"
+        fix = "let records wait for changes, with history= of the table (and no ttl=) and grace= of the join"
     else:
         fix = "write the records that make the table in the order of time, and before those of the stream"
     windows = [node.arguments for node in _list_store_nodes(table) if "retention" in node.arguments]

@@ -10,6 +10,7 @@ Redis has only committed state, so a query never sees half a batch, also while a
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -118,8 +119,9 @@ class Stores:
                 f"The application {self._application_id} has no store {name!r} for queries{hint}",
             )
         if stored_name not in self._written_stores:
+            self._loaded_at_s = -math.inf  # a deployment can add the store at any moment, in another form
             reminders.warn(
-                "The version of %s that started last does not write the store %r, so queries get old values or none."
+                "The latest deployment of %s, if any, does not write the store %r, so queries get old values or none."
                 " Fix: query a store that it writes, or deploy a version that has this one",
                 self._application_id,
                 name,

@@ -104,7 +104,12 @@ class KeyContext:
         ctx.set_timer(ctx.timestamp_ms + 60_000)
         ctx.set_timer(ctx.clock_ms + 60_000, clock=True)
         """
-        self.timer = (min(int(due_ms), LATEST_MS),)  # in a tuple, as for `cancel_timer`; a bare None means unchanged
+        try:
+            time_ms = int(due_ms)
+        except (TypeError, ValueError) as error:
+            fix = "for a duration, pass ctx.timestamp_ms plus its ms"
+            raise type(error)(f"due_ms = {due_ms!r} is wrong: it is a time in ms since 1970. Fix: {fix}") from None
+        self.timer = (min(time_ms, LATEST_MS),)  # in a tuple, as for `cancel_timer`; a bare None means unchanged
         self.is_by_clock = clock
 
     def cancel_timer(self) -> None:

@@ -155,7 +155,7 @@ class TableLookup(Operator):
             ("late", self._name),
             "A record with the time %s came too late for %s: its row had changed, and the row of its time was not kept."
             " Such records are joined with what the table has, and counted as late. Fix: keep earlier rows for longer,"
-            " with app.table(…, history=…).",
+            " with app.table(…, history=…) and without ttl=.",
             format_time(records.times_ms[is_late.index(True)]),
             self._name,
         )

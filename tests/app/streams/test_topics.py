@@ -167,6 +167,7 @@ async def test_a_sender_whose_code_no_longer_fits_warns_and_reads_by_name(
 ) -> None:
     web = build_windows(valkey.url, "1h")
     async with web.sending():
+        assert await web.query("visits").windows("ann") == {}
         async with build_windows(valkey.url, "1m") as app:
             await app.send("clicks", 1, key="ann", timestamp_ms=0)
             await until_settled(app)

@@ -302,3 +302,9 @@ async def test_a_stored_timer_warns_if_on_timer_was_removed(valkey: Server, capl
     assert "has no on_timer" not in caplog.text
     await run(lambda value, ctx: None, on_timer=None, time_ms=100)
     assert "abandoned has a timer, but has no on_timer" in caplog.text
+
+
+@pytest.mark.parametrize(("due", "error"), [("5m", ValueError), (timedelta(minutes=5), TypeError), (None, TypeError)])
+def test_a_timer_that_is_no_number_names_the_fix(due: Any, error: type[Exception]) -> None:
+    with pytest.raises(error, match=r"it is a time in ms since 1970\. Fix: for a duration"):
+        KeyContext([]).set_timer(due)
