@@ -121,7 +121,7 @@ class Stores:
         if stored_name not in self._written_stores:
             self._loaded_at_s = -math.inf  # a deployment can add the store at any moment, in another form
             reminders.warn(
-                "The latest deployment of %s, if any, does not write the store %r, so queries get old values or none."
+                "The latest deployment of %s does not write the store %r, so queries get old values or none."
                 " Fix: query a store that it writes, or deploy a version that has this one",
                 self._application_id,
                 name,
@@ -145,14 +145,7 @@ class Stores:
         """Return the stored description, which is cached for a few seconds. Raises RESOURCE_NOT_FOUND without one."""
         if self._application is None or time.monotonic() - self._loaded_at_s > DESCRIPTION_CACHE_S:
             description_json = await self._applications.read(self._application_id)
-            if description_json is not None:
-                self._application = read_application(self._application_id, description_json)
-                if description_json != self._description_json:
-                    self._on_change(read_application(self._application_id, description_json))
-                    self._description_json = description_json
-            elif self._topology.stored.parts and not (self._application and self._application.parts):
-                self._application = Application(id=self._application_id)  # this process only sends, and came first
-            else:
+            if description_json is None:
                 application_ids = await self._applications.all()
                 hint = suggest_similar_name(
                     self._application_id, application_ids, ". `redbroker streams list` shows all."
@@ -160,6 +153,10 @@ class Stores:
                 raise KafkaError(
                     ErrorCode.RESOURCE_NOT_FOUND, f"No stream application {self._application_id!r} has run{hint}"
                 )
+            self._application = read_application(self._application_id, description_json)
+            if description_json != self._description_json:
+                self._on_change(read_application(self._application_id, description_json))  # it may change its copy
+                self._description_json = description_json
             self._written_stores = {name for operation in self._application.operations() for name in operation.stores}
             self._loaded_at_s = time.monotonic()
         return self._application

@@ -64,8 +64,9 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
     `topology` gets the names that its subtopologies, stores and internal topics have in Redis. Raises
     STREAMS_INVALID_TOPOLOGY if it is wrong or cannot continue with the stored state. Then no description is stored.
 
-    A process that `only_sends` runs no streams, so its start is no deployment: it only gets the names for its
-    queries, and creates the topics that the application has named.
+    A process that `only_sends` runs no streams, so it replaces no stored description: it only gets the names for its
+    queries, and creates the topics that the application has named. It does store the first description, so that other
+    processes can query the application before its streams have started.
     """
     partition_counts: dict[str, int] = {}
     warnings: list[str] = []
@@ -97,9 +98,9 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
         return topology.stored.stored()  # the description, encoded as bytes
 
     applications = Applications(engine.storage, engine.durability, engine.settings.key_prefix)
-    if only_sends:
+    if only_sends and (deployed := await applications.read(application_id)) is not None:
         with _advise_sender():
-            await adopt_stored(await applications.read(application_id))
+            await adopt_stored(deployed)
     else:
         await applications.change(application_id, adopt_stored)
         for warning in warnings:

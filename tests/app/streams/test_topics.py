@@ -109,10 +109,13 @@ def build_windows(url: str, size: str | None) -> RedBroker:
 
 
 @pytest.mark.virtual_time
-async def test_a_sender_that_starts_first_does_not_bind_the_streams(valkey: Server) -> None:
+async def test_a_sender_that_starts_first_registers_the_application(valkey: Server) -> None:
     web = build_windows(valkey.url, None)
     async with web.sending():
         assert await web.query("visits").get("ann") is None
+        async with RedBroker(valkey.url, application_id="shop") as reader:
+            assert await reader.query("visits").get("ann") is None
+        await reset_application(OverRedis(web.connection.engine), "shop", Position("start"))
     async with build_windows(valkey.url, "1m") as app:
         assert await app.query("visits").windows("ann") == {}
     with pytest.raises(KafkaError, match=r"has other windows than before.*reset shop`\. This process only sends"):
@@ -163,11 +166,13 @@ async def test_a_running_sender_finds_its_stores_after_a_deployment(
 
 @pytest.mark.virtual_time
 async def test_a_sender_whose_code_no_longer_fits_warns_and_reads_by_name(
-    valkey: Server, caplog: pytest.LogCaptureFixture
+    valkey: Server, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(query, "DESCRIPTION_CACHE_S", -1)
     web = build_windows(valkey.url, "1h")
     async with web.sending():
         assert await web.query("visits").windows("ann") == {}
+        await reset_application(OverRedis(web.connection.engine), "shop", Position("start"))
         async with build_windows(valkey.url, "1m") as app:
             await app.send("clicks", 1, key="ann", timestamp_ms=0)
             await until_settled(app)
