@@ -1,4 +1,4 @@
-"""A stream sees a table as of the time of its record. The model is the as-of join of SQL, over lists of records."""
+"""A stream sees a table as of the time of its record, as in the as-of join of SQL."""
 
 from __future__ import annotations
 
@@ -15,12 +15,20 @@ from redbroker import RedBroker, WindowedKey, hopping, tumbling
 from redbroker.streams.lookups import list_lookup_warnings
 from redbroker.streams.stream import Stream
 from redbroker.streams.table import Table
+from tests.streams.results.operations import (
+    Row,
+    Windows,
+    collect_until_quiet,
+    collect_updates,
+    collect_windows,
+    keep_last,
+    map_values,
+    pair_streams,
+)
 from tests.support.repetitions import seeds
 
 Event = tuple[str, str, int | None, int]
 """Topic, key, value and time."""
-Row = tuple[str, Any, int]
-"""Key, value and time."""
 START_MS = 1_700_000_040_000
 WAIT_MS = 20_000
 TTL_MS = 7_500
@@ -28,11 +36,7 @@ KEYS = "abc"
 
 
 def select(events: Sequence[Event], topic: str) -> list[Row]:
-    return [(key, value, time_ms) for name, key, value, time_ms in events if name == topic]
-
-
-def list_values(rows: Sequence[Row], key: str, first_ms: int, last_ms: int) -> list[Any]:
-    return [value for row_key, value, time_ms in rows if row_key == key and first_ms <= time_ms <= last_ms]
+    return [Row(key, value, time_ms) for name, key, value, time_ms in events if name == topic]
 
 
 # --- streams, and their records in SQL ---------------------------------------------------------------------------
@@ -40,7 +44,7 @@ def list_values(rows: Sequence[Row], key: str, first_ms: int, last_ms: int) -> l
 
 class StreamShape(NamedTuple):
     build: Callable[[RedBroker, Stream], Stream]
-    model: Callable[[list[Row]], list[Row]]
+    expect: Callable[[list[Row]], list[Row]]
 
 
 def build_final_counts(app: RedBroker, stream: Stream) -> Stream:
@@ -48,11 +52,9 @@ def build_final_counts(app: RedBroker, stream: Stream) -> Stream:
     return counts.select_key(lambda window, count: window.key)
 
 
-def model_final_counts(rows: list[Row]) -> list[Row]:
-    windows: dict[tuple[str, int], list[int]] = {}
-    for key, _, time_ms in rows:
-        windows.setdefault((key, time_ms // WAIT_MS), []).append(time_ms)
-    return [(key, len(times_ms), max(times_ms)) for (key, _), times_ms in windows.items()]
+def expect_final_counts(rows: list[Row]) -> list[Row]:
+    windows = collect_windows(rows, Windows("tumbling", WAIT_MS))
+    return [Row(window.key[0], len(window.value), window.ms) for window in windows]
 
 
 def build_unmatched(app: RedBroker, stream: Stream) -> Stream:
@@ -66,8 +68,8 @@ def build_timers(app: RedBroker, stream: Stream) -> Stream:
     )
 
 
-def model_timers(rows: list[Row]) -> list[Row]:
-    return [(key, 1, ms + 2_500) for key, _, ms in rows if not list_values(rows, key, ms + 1, ms + 2_500)]
+def expect_timers(rows: list[Row]) -> list[Row]:
+    return map_values(collect_until_quiet(rows, 2_500), lambda values: 1)
 
 
 def build_waiting(app: RedBroker, stream: Stream) -> Stream:
@@ -77,10 +79,10 @@ def build_waiting(app: RedBroker, stream: Stream) -> Stream:
 
 STREAMS = {
     "plain": StreamShape(lambda app, stream: stream, list),
-    "final": StreamShape(build_final_counts, model_final_counts),
+    "final": StreamShape(build_final_counts, expect_final_counts),
     "unmatched": StreamShape(build_unmatched, list),
     "unmatched-sent": StreamShape(lambda app, stream: build_unmatched(app, stream).repartition(), list),
-    "timers": StreamShape(build_timers, model_timers),
+    "timers": StreamShape(build_timers, expect_timers),
     "waiting": StreamShape(build_waiting, list),
 }
 
@@ -90,16 +92,17 @@ STREAMS = {
 
 class TableShape(NamedTuple):
     build: Callable[[RedBroker], Table]
-    model: Callable[[list[Row], str, int], Any]
+    expect: Callable[[list[Row], str, int], Any]
 
 
-def find_row(changes: list[Row], key: str, time_ms: int, ttl_ms: int = START_MS) -> Any:
-    values = list_values(changes, key, time_ms - ttl_ms + 1, time_ms)
-    return values[-1] if values else None
+def find_row(changes: list[Row], key: str, time_ms: int, ttl_ms: int | None = None) -> Any:
+    get_rows = keep_last(changes, ttl_ms)
+    return get_rows(time_ms).get(key)
 
 
 def count_changes(changes: list[Row], key: str, time_ms: int) -> int | None:
-    return sum(value is not None for value in list_values(changes, key, 0, time_ms)) or None
+    counts = map_values(collect_updates(changes), len)
+    return find_row(counts, key, time_ms)
 
 
 def build_view(table: Table) -> Table:
@@ -107,7 +110,7 @@ def build_view(table: Table) -> Table:
     return table.filter(lambda row: row % 3).map(lambda row: range(row))
 
 
-def model_view(changes: list[Row], key: str, time_ms: int) -> range | None:
+def expect_view(changes: list[Row], key: str, time_ms: int) -> range | None:
     row = find_row(changes, key, time_ms)
     return range(row) if row is not None and row % 3 else None
 
@@ -117,7 +120,7 @@ def build_joined(app: RedBroker) -> Table:
     return rows.join(rows.to_stream().group_by_key().count(), lambda row, count: [row, count])
 
 
-def model_joined(changes: list[Row], key: str, time_ms: int) -> list[Any] | None:
+def expect_joined(changes: list[Row], key: str, time_ms: int) -> list[Any] | None:
     row = find_row(changes, key, time_ms)
     return None if row is None else [row, count_changes(changes, key, time_ms)]
 
@@ -130,9 +133,9 @@ TABLES = {
         lambda changes, key, time_ms: find_row(changes, key, time_ms, TTL_MS),
     ),
     "count": TableShape(lambda app: app.stream("rows", partitions=2).group_by_key().count(), count_changes),
-    "view": TableShape(lambda app: build_view(app.table("rows", partitions=2)), model_view),
-    "view-of-history": TableShape(lambda app: build_view(app.table("rows", history="1s", partitions=2)), model_view),
-    "joined": TableShape(build_joined, model_joined),
+    "view": TableShape(lambda app: build_view(app.table("rows", partitions=2)), expect_view),
+    "view-of-history": TableShape(lambda app: build_view(app.table("rows", history="1s", partitions=2)), expect_view),
+    "joined": TableShape(build_joined, expect_joined),
 }
 
 
@@ -187,8 +190,8 @@ async def test_each_record_gets_the_row_of_its_time(
     events = draw_events(seed)
     changes = select(events, "rows")
     expected = Counter(
-        tuple(describe(key, value, table.model(changes, key, time_ms)))
-        for key, value, time_ms in stream.model(select(events, "in"))
+        tuple(describe(key, value, table.expect(changes, key, time_ms)))
+        for key, value, time_ms in stream.expect(select(events, "in"))
     )
     for is_backlog in False, True:
         app = RedBroker(application_id="test")
@@ -207,7 +210,7 @@ async def test_a_delayed_table_has_each_row_from_when_it_comes(
     shape = STREAMS[stream_name]
     events: list[Event] = [("rows", "a", 7, START_MS)]
     events += [("in", "a", number, START_MS + number * 1_100) for number in range(1, 30)]
-    changes = shape.model(select(events, "rows"))
+    changes = shape.expect(select(events, "rows"))
     rows = app.stream("rows", partitions=2).filter(lambda key, value: key != "end")
     read_input(app).join(shape.build(app, rows).to_table(), describe, how="left").to("out")
     expected = [describe(key, value, find_row(changes, key, ms - after_ms)) for key, value, ms in select(events, "in")]
@@ -281,12 +284,9 @@ async def test_final_results_that_are_joined_as_a_stream_do_not_depend_on_the_ba
     events = [event for event in draw_events(1) if event[2] is not None]
     counts = build_final_counts(app, app.stream("rows", partitions=2).filter(lambda key, value: key != "end"))
     read_input(app).join(counts, describe, before="1m", after="0s", grace="1h").to("out")
-    all_counts = model_final_counts(select(events, "rows"))
-    expected = [
-        describe(key, value, count)
-        for key, value, time_ms in select(events, "in")
-        for count in list_values(all_counts, key, time_ms - 60_000, time_ms)
-    ]
+    all_counts = expect_final_counts(select(events, "rows"))
+    pairs = pair_streams(select(events, "in"), all_counts, how="inner", before_ms=60_000, after_ms=0)
+    expected = [describe(pair.key, *pair.value) for pair in pairs]
     assert expected
     assert sorted(await run(app, events, is_backlog=is_backlog)) == sorted(expected)
     assert list_lookup_warnings(app.topology) == []

@@ -1,7 +1,7 @@
 """After a deploy, an outage, a reset, a wrong clock and a record that fails, nothing is wrong in silence.
 
-The results are those of plain Python, or the start is refused with a way out, or the loss is counted and logged. A
-harmless change is never refused. The parts are in `model/`:
+The results are those of the model, or the start is refused with a way out, or the loss is counted and logged. A
+harmless change is never refused. The model is in `results/`, and the rest in `mishaps/`:
 
     cases.py draws a case of parts.py ─► world.py runs it ─► judge.py compares
 
@@ -20,10 +20,10 @@ from collections import Counter
 
 import pytest
 
-from tests.streams.model.cases import THEMES, Case, Event, Step, case_of, case_with
-from tests.streams.model.judge import judge
-from tests.streams.model.parts import Window
-from tests.streams.model.world import World
+from tests.streams.mishaps.cases import THEMES, Case, Event, Step, case_of, case_with
+from tests.streams.mishaps.judge import judge
+from tests.streams.mishaps.parts import Window
+from tests.streams.mishaps.world import World
 from tests.support.repetitions import in_long
 
 MINUTES = float(os.environ.get("MINUTES", 0))

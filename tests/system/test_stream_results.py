@@ -13,12 +13,12 @@ import pytest
 from tests.streams.results.drawing import SHAPES, draw_program
 from tests.streams.results.memory import create_app, run_in_memory
 from tests.streams.results.model import evaluate
+from tests.streams.results.operations import Windows
 from tests.streams.results.program import Program, Record, Step
 from tests.streams.results.rules import Scope
 from tests.streams.results.script import write_script
 from tests.streams.results.shrinking import shrink
 from tests.streams.results.verdict import find_warned_steps
-from tests.streams.results.windows import Windows
 from tests.support.repetitions import in_long, in_real_time
 
 ROOT = Path(__file__).parents[2]

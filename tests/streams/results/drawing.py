@@ -11,7 +11,8 @@ from typing import Any
 
 from tests.streams.results.functions import KEY_COUNT
 from tests.streams.results.model import evaluate
-from tests.streams.results.program import LATE_MS, Program, Record, Step
+from tests.streams.results.operations import LATE_MS
+from tests.streams.results.program import Program, Record, Step
 from tests.streams.results.relations import GlobalTable, Relation, Stream, Table, Undefined, require
 from tests.streams.results.rules import RULES
 from tests.streams.results.streams import STREAM_TOPICS

@@ -6,7 +6,8 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from tests.streams.results.functions import choose_key, digest
-from tests.streams.results.relations import Row, Stream, require
+from tests.streams.results.operations import Row
+from tests.streams.results.relations import Stream, require
 
 GROUP_FACTORS = (None, None, None, 3, 11, 40)
 """The factor of `choose_key`. With None, the rows keep their keys."""

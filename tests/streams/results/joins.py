@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from typing import Any
 
 from tests.streams.results.functions import choose_key, combine
-from tests.streams.results.relations import GlobalTable, Relation, Row, Stream, Table, require, sort_by_time
+from tests.streams.results.operations import Row, map_values, pair_streams, pair_tables, pair_with_table, sort_by_time
+from tests.streams.results.relations import GlobalTable, Relation, Stream, Table, require
 from tests.streams.results.rules import FACTORS, Scope, rule
 
 DISTANCES_MS = (0, 500, 1_000, 3_000)
@@ -26,39 +29,32 @@ def list_joinable_rows(source: Stream, *, keeps_unmatched: bool) -> list[Row]:
     return [row for row in rows if row.key is not None]
 
 
+def combine_pairs(pairs: Iterable[Row]) -> list[Row]:
+    return map_values(pairs, lambda pair: combine(*pair))
+
+
 @rule(Stream, Stream, weight=7, how=ALL_JOINS, before_ms=DISTANCES_MS, after_ms=DISTANCES_MS)
 def join_streams(scope: Scope, left: Stream, right: Stream, *, how: str, before_ms: int, after_ms: int) -> Stream:
-    """JOIN ON the keys are equal AND right.ms BETWEEN left.ms - before_ms AND left.ms + after_ms.
-
-    Late rows are counted. Whether they find their partners is not promised, so they have none.
-    """
+    """Late rows are counted. Whether they find their partners is not promised, so they have none."""
     require_same_keys(left, right)
     require(before_ms or after_ms)
     left_rows = list_joinable_rows(left, keeps_unmatched=how != "inner")
     right_rows = list_joinable_rows(right, keeps_unmatched=how == "outer")
-    pairs = [
-        (one, other)
-        for one in left_rows
-        for other in right_rows
-        if one.key == other.key and one.ms - before_ms <= other.ms <= one.ms + after_ms
-    ]
-    require(not any(one.is_late or other.is_late for one, other in pairs))
-    rows = [Row(one.key, combine(one.value, other.value), max(one.ms, other.ms)) for one, other in pairs]
+    late_left_rows = [row for row in left_rows if row.is_late]
+    late_right_rows = [row for row in right_rows if row.is_late]
+    find_pairs = partial(pair_streams, before_ms=before_ms, after_ms=after_ms)
+    require(not find_pairs(late_left_rows, right_rows, how="inner"))
+    require(not find_pairs(left_rows, late_right_rows, how="inner"))
     arguments = f'how="{how}", before="{before_ms}ms", after="{after_ms}ms", grace="{scope.grace_ms}ms"'
     if how != "inner":
         arguments += scope.idle_argument
-        matched = {one for one, _ in pairs}
-        rows += [row._replace(value=combine(row.value, None)) for row in left_rows if row not in matched]
-    if how == "outer":
-        matched = {other for _, other in pairs}
-        rows += [row._replace(value=combine(None, row.value)) for row in right_rows if row not in matched]
     return Stream(
         code=f"{left.name}.join({right.name}, combine, {arguments})",
         key_type=left.key_type,
         shape="join_of_delayed" if left.is_delayed or right.is_delayed else "",
-        rows=rows,
+        rows=combine_pairs(find_pairs(left_rows, right_rows, how=how)),
         is_delayed=how != "inner",
-        late_rows=[row for row in left_rows + right_rows if row.is_late],
+        late_rows=late_left_rows + late_right_rows,
     )
 
 
@@ -70,11 +66,7 @@ def lookup(scope: Scope, source: Stream, table: Table, *, how: str) -> Stream:
     rows = list_joinable_rows(source, keeps_unmatched=how == "left")
     require(not any(row.is_late for row in rows))
     require(find_overtaken_times(scope, source, table).isdisjoint(row.ms for row in rows))
-    results = []
-    for row in rows:
-        table_value = table.get_rows(row.ms).get(row.key)
-        if table_value is not None or how == "left":
-            results.append(row._replace(value=combine(row.value, table_value)))
+    results = combine_pairs(pair_with_table(rows, table.get_rows, how=how))
     grace_argument = f', grace="{scope.grace_ms}ms"{scope.idle_argument}' if scope.grace_ms else ""
     return Stream(
         code=f'{source.name}.join({table.name}, combine, how="{how}"{grace_argument})',
@@ -114,11 +106,8 @@ def name_lookup(source: Stream, table: Table) -> str:
 
 @rule(Stream, GlobalTable, how=INNER_OR_LEFT, factor=FACTORS)
 def lookup_global(scope: Scope, source: Stream, table: GlobalTable, *, how: str, factor: int) -> Stream:
-    results = []
-    for row in source.rows:
-        table_value = table.rows.get(choose_key(factor, "str")(row.value))
-        if row.value is not None and (table_value is not None or how == "left"):
-            results.append(row._replace(value=combine(row.value, table_value)))
+    rows = [row for row in source.rows if row.value is not None]
+    results = combine_pairs(pair_with_table(rows, lambda time_ms: table.rows, how=how, on=choose_key(factor, "str")))
     code = f'{source.name}.join({table.name}, combine, how="{how}", on=choose_key({factor}, "str"))'
     return Stream(code=code, key_type=source.key_type, rows=results, keeps_order=source.keeps_order)
 
@@ -129,10 +118,8 @@ def join_tables(scope: Scope, left: Table, right: Table, *, how: str, is_stored:
     require_same_keys(left, right)
 
     def get_rows(time_ms: int) -> dict[Any, int]:
-        left_rows = left.get_rows(time_ms)
-        right_rows = right.get_rows(time_ms)
-        keys = {"inner": left_rows.keys() & right_rows.keys(), "left": left_rows, "outer": left_rows | right_rows}
-        return {key: combine(left_rows.get(key), right_rows.get(key)) for key in keys[how]}
+        pairs = pair_tables(left.get_rows(time_ms), right.get_rows(time_ms), how=how)
+        return {key: combine(*pair) for key, pair in pairs.items()}
 
     store = scope.name if is_stored else None
     return Table(
@@ -151,13 +138,8 @@ def foreign_key(scope: Scope, left: Table, right: Table, *, how: str, factor: in
     get_foreign_key = choose_key(factor, right.key_type)
 
     def get_rows(time_ms: int) -> dict[Any, int]:
-        right_rows = right.get_rows(time_ms)
-        rows = {}
-        for key, value in left.get_rows(time_ms).items():
-            right_value = right_rows.get(get_foreign_key(value))
-            if right_value is not None or how == "left":
-                rows[key] = combine(value, right_value)
-        return rows
+        pairs = pair_tables(left.get_rows(time_ms), right.get_rows(time_ms), how=how, on=get_foreign_key)
+        return {key: combine(*pair) for key, pair in pairs.items()}
 
     store = scope.name if is_stored else None
     arguments = f'how="{how}", on=choose_key({factor}, "{right.key_type}"){format_store(store)}'

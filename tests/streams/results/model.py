@@ -1,4 +1,7 @@
-"""The promised results of a program: what the relational query over its whole input returns."""
+"""The promised results of a program: what the relational query over its whole input returns.
+
+The rule of each step says when its result is promised, and computes it with `operations.py`.
+"""
 
 from __future__ import annotations
 

@@ -24,8 +24,8 @@ MODES = {
 }
 REPEATING_SCRIPT = """\
 from tests.streams.results.modes import run_programs
+from tests.streams.results.operations import Windows
 from tests.streams.results.program import Program, Record, Step
-from tests.streams.results.windows import Windows
 
 {declarations}
 program = {program!r}

@@ -8,9 +8,8 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from redbroker.wire.partitioner import choose_partition
+from tests.streams.results.operations import LATE_MS
 
-LATE_MS = -3_600_000
-"""Records up to this time are late in every order of processing. All others have positive times."""
 END_MS = 300_000
 """At this time, all windows of all programs have closed, also behind each other."""
 START_STEP_MS = 6_000

@@ -5,33 +5,15 @@ Neither has partitions, tasks, fetches or a stream time.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from operator import attrgetter
-from typing import Any, NamedTuple
+from typing import Any
 
-from tests.streams.results.program import LATE_MS
+from tests.streams.results.operations import Row
 
 
 class Undefined(Exception):
     """The promise allows several results of this program, for example because they depend on the order of arrival."""
-
-
-class Row(NamedTuple):
-    """One record of a stream, or one change of a table."""
-
-    key: Any
-    value: int | None
-    ms: int
-
-    @property
-    def is_late(self) -> bool:
-        return self.ms <= LATE_MS
-
-    @property
-    def is_complete(self) -> bool:
-        return self.key is not None and self.value is not None
 
 
 @dataclass(kw_only=True)
@@ -96,34 +78,7 @@ def require(condition: object) -> None:
         raise Undefined
 
 
-def sort_by_time(rows: Iterable[Row]) -> list[Row]:
-    return sorted(rows, key=attrgetter("ms"))
-
-
-def group_by_key(rows: Iterable[Row]) -> dict[Any, list[Row]]:
-    """Return the rows of each key in the order of time, without those that lack a key or value."""
-    groups = defaultdict(list)
-    for row in sort_by_time(rows):
-        if row.is_complete:
-            groups[row.key].append(row)
-    return groups
-
-
 def has_ties(rows: Iterable[Row]) -> bool:
     """Return whether a key has different values at the same time."""
     distinct_rows = {row for row in rows if row.key is not None}
     return len(distinct_rows) > len({(row.key, row.ms) for row in distinct_rows})
-
-
-def keep_last(changes: list[Row], ttl_ms: int | None = None) -> Callable[[int], dict[Any, int]]:
-    """Return `get_rows` of a table that has the last of these changes for each key, until it is `ttl_ms` old."""
-
-    def get_rows(time_ms: int) -> dict[Any, int]:
-        last_changes = {change.key: change for change in changes if change.ms <= time_ms}
-        return {
-            change.key: change.value
-            for change in last_changes.values()
-            if change.is_complete and (ttl_ms is None or time_ms < change.ms + ttl_ms)
-        }
-
-    return get_rows

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from tests.streams.results.functions import accept_most, choose_key, multiply, scramble
-from tests.streams.results.relations import Row, Stream, group_by_key, require
+from tests.streams.results.operations import Row, collect_until_quiet, map_values
+from tests.streams.results.relations import Stream, require
 from tests.streams.results.rules import FACTORS, KEY_TYPES, Scope, rule
 
 STREAM_TOPICS = ("a", "b")
@@ -34,7 +35,7 @@ def derive(source: Stream, call: str, rows: list[Row]) -> Stream:
 @rule(Stream, factor=FACTORS, is_async=(False, True))
 def map_stream(scope: Scope, source: Stream, *, factor: int, is_async: bool) -> Stream:
     call = f"map_async(scramble_later({factor}))" if is_async else f"map(scramble({factor}))"
-    return derive(source, call, [row._replace(value=scramble(factor)(row.value)) for row in source.rows])
+    return derive(source, call, map_values(source.rows, scramble(factor)))
 
 
 @rule(Stream, factor=FACTORS, is_branch=(False, True))
@@ -71,14 +72,7 @@ def merge(scope: Scope, one: Stream, other: Stream) -> Stream:
 def timers(scope: Scope, source: Stream, *, gap_ms: int) -> Stream:
     """A key's total comes out `gap_ms` after its last record. A record at this very time begins the next total."""
     require(scope.is_in_time_order(source) and source.key_type != "window")
-    totals = []
-    for key, rows in group_by_key(source.rows).items():
-        total = 0
-        for row, next_row in zip(rows, [*rows[1:], None], strict=True):
-            total += row.value
-            if next_row is None or next_row.ms >= row.ms + gap_ms:
-                totals.append(Row(key, total, row.ms + gap_ms))
-                total = 0
+    totals = map_values(collect_until_quiet(source.rows, gap_ms), sum)
     arguments = f"add_until_quiet({gap_ms}), on_timer=forward_total{scope.idle_argument}"
     code = f"{source.name}.filter(has_value).process({arguments})"
     return Stream(code=code, key_type=source.key_type, rows=totals, is_delayed=True)

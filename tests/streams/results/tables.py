@@ -7,18 +7,9 @@ from typing import Any
 
 from tests.streams.results.functions import accept_most, choose_key, digest, scramble
 from tests.streams.results.groups import FOLDS, GROUP_FACTORS, format_fold, group_stream
+from tests.streams.results.operations import Row, collect_updates, group_by_key, keep_last, map_values, sort_by_time
 from tests.streams.results.program import END_MS
-from tests.streams.results.relations import (
-    GlobalTable,
-    Row,
-    Stream,
-    Table,
-    group_by_key,
-    has_ties,
-    keep_last,
-    require,
-    sort_by_time,
-)
+from tests.streams.results.relations import GlobalTable, Stream, Table, has_ties, require
 from tests.streams.results.rules import FACTORS, KEY_TYPES, TTLS_MS, Scope, rule
 from tests.streams.results.streams import format_source, read_topic
 
@@ -92,14 +83,7 @@ def aggregate(scope: Scope, source: Stream, *, factor: int | None, fold: str, tt
     """Each key has the aggregate of its rows. With `ttl`, a row that comes after the expiry begins a new one."""
     grouping, key_type, rows = group_stream(source, factor)
     is_in_time_order = scope.is_in_time_order(source)
-    changes = []
-    for key, group in group_by_key(rows).items():
-        values: list[int] = []
-        for row in group:
-            if values and ttl_ms is not None and row.ms >= changes[-1].ms + ttl_ms:
-                values = []
-            values.append(row.value)
-            changes.append(Row(key, FOLDS[fold].compute(values), row.ms))
+    changes = map_values(collect_updates(rows, ttl_ms), FOLDS[fold].compute)
     arguments = list_store_arguments(scope, ttl_ms, is_in_time_order=is_in_time_order)
     return Table(
         code=f"{grouping}.{format_fold(fold, *arguments)}",
@@ -121,7 +105,7 @@ def derive(source: Table, call: str, function: Callable[[int], int | None]) -> T
 
     updates = None
     if source.updates is not None:
-        changes = [update._replace(value=function(update.value)) for update in source.updates]
+        changes = map_values(source.updates, function)
         updates = [change for change in changes if change.is_complete]
     return Table(
         code=f"{source.name}.{call}",

@@ -1,45 +1,15 @@
-"""The rules for windows. Each kind of window is a function that returns the bounds for some times."""
+"""The rules for windows."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+from typing import Any
 
 from redbroker import WindowedKey
 from tests.streams.results.functions import add_bounds, get_window_key
 from tests.streams.results.groups import FOLDS, GROUP_FACTORS, format_fold, group_stream
-from tests.streams.results.relations import Row, Stream, Table, group_by_key, require
+from tests.streams.results.operations import Row, Windows, collect_windows, map_values
+from tests.streams.results.relations import Stream, Table, require
 from tests.streams.results.rules import Scope, rule
-
-
-class Windows(NamedTuple):
-    """The windows of a step. `kind` is the name of their function in the SDK."""
-
-    kind: str
-    size_ms: int
-    advance_ms: int = 0
-
-    def format(self, grace_ms: int) -> str:
-        durations = [f'"{ms}ms"' for ms in (self.size_ms, self.advance_ms) if ms]
-        return f'{self.kind}({", ".join(durations)}, grace="{grace_ms}ms")'
-
-    def find_bounds(self, times_ms: list[int]) -> set[tuple[int, int]]:
-        """Return the start and end of each window that a key with these sorted times can have."""
-        size_ms = self.size_ms
-        if self.kind == "session":
-            return set(find_sessions(times_ms, gap_ms=size_ms))
-        if self.kind == "sliding":  # one ends with each record, and one begins just after it
-            starts = {start_ms for ms in times_ms for start_ms in (ms - size_ms, ms + 1)}
-        else:
-            advance_ms = self.advance_ms or size_ms
-            starts = {start for ms in times_ms for start in range(ms - ms % advance_ms, ms - size_ms, -advance_ms)}
-        return {(start_ms, start_ms + size_ms) for start_ms in starts}
-
-    def contains(self, start_ms: int, end_ms: int, time_ms: int) -> bool:
-        if self.kind in ("session", "sliding"):
-            return start_ms <= time_ms <= end_ms
-        return start_ms <= time_ms < end_ms
-
 
 WINDOWS = (
     Windows("tumbling", 1_000),
@@ -54,25 +24,14 @@ WINDOWS = (
 )
 
 
-def find_sessions(times_ms: list[int], gap_ms: int) -> Iterator[tuple[int, int]]:
-    """Yield the first and last time of each run of sorted times that are at most `gap_ms` apart."""
-    start_ms = times_ms[0]
-    for time_ms, next_ms in zip(times_ms, [*times_ms[1:], None], strict=True):
-        if next_ms is None or next_ms - time_ms > gap_ms:
-            yield start_ms, time_ms
-            start_ms = next_ms
+def format_windows(windows: Windows, grace_ms: int) -> str:
+    durations = [f'"{ms}ms"' for ms in (windows.size_ms, windows.advance_ms) if ms]
+    return f'{windows.kind}({", ".join(durations)}, grace="{grace_ms}ms")'
 
 
 def aggregate_windows(rows: list[Row], windows: Windows, fold: str) -> list[Row]:
-    """Return the result of each window that has rows. It has the time of the latest one."""
-    results = []
-    for key, group in group_by_key(rows).items():
-        for start_ms, end_ms in sorted(windows.find_bounds([row.ms for row in group])):
-            members = [row for row in group if windows.contains(start_ms, end_ms, row.ms)]
-            if members:
-                value = FOLDS[fold].compute([row.value for row in members])
-                results.append(Row(WindowedKey(key, start_ms, end_ms), value, members[-1].ms))
-    return results
+    results = map_values(collect_windows(rows, windows), FOLDS[fold].compute)
+    return [result._replace(key=WindowedKey(*result.key)) for result in results]
 
 
 @rule(Stream, weight=8, factor=GROUP_FACTORS, windows=WINDOWS, fold=tuple(FOLDS), is_final=(True, True, False))
@@ -85,7 +44,7 @@ def window(
     rows_in_time = [row for row in rows if not row.is_late]
     late_topic = f"{scope.name}-late" if late_rows else None
     late_argument = f', late="{late_topic}"' if late_topic else ""
-    code = f"{grouping}.windowed_by({windows.format(scope.grace_ms)}{late_argument}{scope.idle_argument})"
+    code = f"{grouping}.windowed_by({format_windows(windows, scope.grace_ms)}{late_argument}{scope.idle_argument})"
     if is_final:
         code += ".final()"
     needs_merge = windows.kind == "session" and fold == "list"

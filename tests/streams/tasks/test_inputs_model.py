@@ -1,8 +1,8 @@
 """The results of streams depend on their records alone, and not on who processes them, or when.
 
 Each case draws a topology and records of several partitions, and then what must not matter: how fast each partition is,
-how many records are there when the app starts, and when its processes start, stop and crash. The results are those of a
-few lines of Python, which go over all records in the order of time. Live records count as they arrive, so of
+how many records are there when the app starts, and when its processes start, stop and crash. The results are those of
+the model, which goes over all records in the order of time. Live records count as they arrive, so of
 them, only what does not depend on that order is compared.
 
 For many more cases: pytest --hypothesis-profile=long -m long tests/streams/tasks/test_inputs_model.py
@@ -34,9 +34,9 @@ from redbroker.settings.config import Settings
 from redbroker.streams.outputs import ahead
 from redbroker.streams.tasks import input_buffer
 from redbroker.wire.records import Record, build_batch, iter_records
+from tests.streams.flows import END, FLOWS, WITHIN_MS, Event
 from tests.support.apps import instance_of
 from tests.support.repetitions import quick_examples, seeds
-from tests.support.stream_models import END, FLOWS, WITHIN_MS, Event
 from tests.support.streams import until_settled
 from tests.support.virtual_time import VirtualLoop
 from tests.system.faults.stream_clients import keyed, read
@@ -161,7 +161,7 @@ def declare_case(case: Case, app: RedBroker) -> None:
         records = app.stream(topic, partitions=case.partitions).map_async(slowly)
         return records.select_key(lambda value: value[0]).repartition()
 
-    FLOWS[case.topology][0](app, stream).to("out")
+    FLOWS[case.topology].declare(stream).to("out")
 
 
 async def results(case: Case) -> Results:
@@ -209,13 +209,12 @@ async def results(case: Case) -> Results:
 @settings(max_examples=settings.default.max_examples // 2)
 @given(st.integers(0, 1 << 32).map(case_of))
 def test_results_are_those_of_all_records_in_the_order_of_time(case: Case) -> None:
-    ends = [Event(LAST_MS, topic, partition, END) for topic in "ab" for partition in range(case.partitions)]
-    expected = Counter(orjson.dumps(each).decode() for each in FLOWS[case.topology][1]([*case.events, *ends]))
+    expected = Counter(FLOWS[case.topology].list_results(case.events))
     with pytest.MonkeyPatch.context() as patch, asyncio.Runner(loop_factory=VirtualLoop) as runner:
         patch.setattr(ahead, "AHEAD_RECORDS", case.most)
         patch.setattr(input_buffer, "BUFFERED_RECORDS", case.most)
         found = runner.run(results(case))
-    assert without_end(found) == without_end(expected)
+    assert without_end(found) == expected
 
 
 def without_end(found: Results) -> Results:

@@ -28,8 +28,8 @@ from redbroker.engine import Engine
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.streams.windows import tumbling
 from redbroker.wire.records import Record, iter_records, read_header
+from tests.streams.flows import END, Event, add_flows, expected_results
 from tests.support.apps import instance_of
-from tests.support.stream_models import END, Event, add_flows, expected_results
 from tests.support.streams import until_settled
 from tests.system.faults.history import History
 from tests.system.faults.place import COPIES, DELIVERY_S, EVENTS, ORDERS, RETRY_S, Place
@@ -188,7 +188,7 @@ async def find_anomalies(engine: Engine, history: History, *, events: bool = Tru
 
 
 async def wrong_results(engine: Engine) -> AsyncIterator[str]:
-    """Compare the results of `add_flows` with plain Python."""
+    """Compare the results of `add_flows` with the model."""
     events = []
     for partition, some in enumerate(await read(engine, EVENTS)):
         for record in some:

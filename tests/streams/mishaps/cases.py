@@ -14,7 +14,7 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any, NamedTuple
 
-from tests.streams.model.parts import (
+from tests.streams.mishaps.parts import (
     IDLE_MS,
     STREAMS,
     Copy,

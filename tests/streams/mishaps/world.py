@@ -31,8 +31,8 @@ from redbroker.wire.records import Record
 from tests.simulation.network import Network, Trouble
 from tests.simulation.processes import Machine, Process
 from tests.simulation.redis import MASTER, PORT, Redis
-from tests.streams.model.cases import AHEAD_MS, BEHIND, App, Case, Change, Event
-from tests.streams.model.parts import IDLE_MS, STREAMS, Part, Window, Written
+from tests.streams.mishaps.cases import AHEAD_MS, BEHIND, App, Case, Change, Event
+from tests.streams.mishaps.parts import IDLE_MS, STREAMS, Part, Window, Written
 from tests.support.apps import instance_of
 from tests.support.virtual_time import WALL_S
 from tests.system.faults.stream_clients import read

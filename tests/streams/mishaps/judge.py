@@ -1,4 +1,4 @@
-"""Compares what users see after a run with plain Python. Each rule is a sentence of the manual.
+"""Compares what users see after a run with the model. Each rule is a sentence of the manual.
 
 Mostly, one result is right. Where there are several, each record must have the facts that all of them have, and no fact
 that none has:
@@ -21,9 +21,9 @@ import orjson
 
 from redbroker.streams.timestamps import format_time
 from redbroker.wire.records import Record
-from tests.streams.model.cases import BEHIND, FAR_AHEAD, UNREADABLE, Case
-from tests.streams.model.parts import ALONE, STREAMS, Groups, Join, Lookup, Part, Rows, Written
-from tests.streams.model.world import DEAD, END, Life, Seen
+from tests.streams.mishaps.cases import BEHIND, FAR_AHEAD, UNREADABLE, Case
+from tests.streams.mishaps.parts import ALONE, STREAMS, Groups, Join, Lookup, Part, Rows, Written
+from tests.streams.mishaps.world import DEAD, END, Life, Seen
 
 CAN_BE_LATE = *BEHIND, "2 minutes ahead", *FAR_AHEAD
 """With these flaws, a run can have late records."""

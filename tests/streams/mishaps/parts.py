@@ -1,4 +1,4 @@
-"""The parts of which an app is made. Each declares its streams, and has the same results in a few lines of Python.
+"""The parts of which an app is made. Each declares its streams, and asks the model for their results.
 
 A part sends its results to a topic of its own. They are read as facts about single records, such as "7 is in the window
 k1@2000/3000" or "7 has the partner 9". So a wrong result names a record.
@@ -8,13 +8,23 @@ k1@2000/3000" or "7 has the partner 9". So a wrong result names a record.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+import sys
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, ClassVar, NamedTuple
 
 from redbroker import hopping, session, sliding, tumbling
+from tests.streams.results.operations import (
+    Row,
+    Windows,
+    collect_windows,
+    keep_last,
+    pair_streams,
+    pair_tables,
+    pair_with_table,
+)
 
 STREAMS = ("a", "b")
 TABLES = ("t", "u", "g")
@@ -68,9 +78,15 @@ def latest(outputs: Outputs) -> Outputs:
     return [(key, value) for key, value in dict(outputs).items() if value is not None]
 
 
-def rows_of(records: Iterable[Written], topic: str) -> dict[str, Written]:
-    rows = {each.key: each for each in records if each.topic == topic}
-    return {key: each for key, each in rows.items() if each.value is not None}
+def list_changes(records: Iterable[Written], topic: str) -> list[Row]:
+    """Return the changes of a table for the model. The value of each is its record, or None for a deletion."""
+    changes = [record for record in records if record.topic == topic]
+    return [Row(change.key, None if change.value is None else change, change.time_ms) for change in changes]
+
+
+def find_last_rows(records: Iterable[Written], topic: str) -> dict[str, Written]:
+    get_rows = keep_last(list_changes(records, topic))
+    return get_rows(sys.maxsize)
 
 
 @dataclass(frozen=True)
@@ -99,7 +115,7 @@ class Part:
         raise NotImplementedError
 
     def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
-        """Each result in plain Python: the records that it is made of, and the fact about them."""
+        """Each result of the model: the records that it is made of, and the fact about them."""
         raise NotImplementedError
 
     def facts(self, outputs: Outputs) -> Iterator[Fact]:
@@ -127,6 +143,10 @@ class Part:
 
     def key_of(self, record: Written) -> str:
         return record.group if self.moved else record.key
+
+    def list_rows(self, records: Iterable[Written], topic: str = "a") -> list[Row]:
+        """Return the rows of `stream` for the model. The value of each is its record."""
+        return [Row(self.key_of(record), record, record.time_ms) for record in records if record.topic == topic]
 
 
 def with_entry(value: Any, entries: list[Any]) -> list[Any]:
@@ -184,10 +204,13 @@ class Window(Part):
     final: bool = True
     idle_ms: int | None = None
 
+    @property
+    def durations_ms(self) -> list[int]:
+        return [self.size_ms, self.size_ms // 2] if self.kind == "hopping" else [self.size_ms]
+
     def declare(self, source: Source) -> Any:
         kinds: dict[str, Any] = {"tumbling": tumbling, "hopping": hopping, "session": session, "sliding": sliding}
-        sizes = [self.size_ms, self.size_ms // 2] if self.kind == "hopping" else [self.size_ms]
-        windows = kinds[self.kind](*map(span, sizes), grace=span(self.grace_ms))
+        windows = kinds[self.kind](*map(span, self.durations_ms), grace=span(self.grace_ms))
         grouped = self.stream(source).group_by_key()
         grouped = grouped.windowed_by(windows, late=f"{self.label}-late", idle=span(self.idle_ms))
         lists = (grouped.final() if self.final else grouped).aggregate(
@@ -196,25 +219,9 @@ class Window(Part):
         return lists.map(closing) if self.final else lists
 
     def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
-        by_key = defaultdict[str, list[Written]](list)
-        for each in records:
-            by_key[self.key_of(each)].append(each)
-        for key, own in by_key.items():
-            for start, end in self._windows(sorted(each.time_ms for each in own)):
-                last = end - (self.kind in ("tumbling", "hopping"))
-                if inside := [each for each in own if start <= each.time_ms <= last]:
-                    yield inside, (f"{key}@{start}/{end}", self.label)
-
-    def _windows(self, times_ms: Sequence[int]) -> set[tuple[int, int]]:
-        size = self.size_ms
-        if self.kind == "session":
-            starts = [one for one in times_ms if not any(one - size <= other < one for other in times_ms)]
-            ends = [one for one in times_ms if not any(one < other <= one + size for other in times_ms)]
-            return set(zip(sorted({*starts}), sorted({*ends}), strict=True))
-        if self.kind == "sliding":
-            return {(start, start + size) for each in times_ms for start in (each - size, each + 1)}
-        step = size // 2 if self.kind == "hopping" else size
-        return {(start, start + size) for each in times_ms for start in range(each - each % step, each - size, -step)}
+        for window in collect_windows(self.list_rows(records), Windows(self.kind, *self.durations_ms)):
+            key, start_ms, end_ms = window.key
+            yield window.value, (f"{key}@{start_ms}/{end_ms}", self.label)
 
     def facts(self, outputs: Outputs) -> Iterator[Fact]:
         rows = outputs if self.final else latest(outputs)
@@ -274,18 +281,9 @@ class Join(Paired):
         )
 
     def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
-        left, right = ([each for each in records if each.topic == name] for name in ("ba" if self.swapped else "ab"))
-        pairs = [
-            (one, other)
-            for one in left
-            for other in right
-            if self.key_of(one) == self.key_of(other)
-            and -self.before_ms <= other.time_ms - one.time_ms <= self.after_ms
-        ]
-        yield from (self.of_pair(*both) for both in pairs)
-        for each in {"inner": [], "left": left, "outer": left + right}[self.how]:
-            if not any(each in both for both in pairs):
-                yield self.of_pair(each)
+        left, right = (self.list_rows(records, topic) for topic in ("ba" if self.swapped else "ab"))
+        for row in pair_streams(left, right, how=self.how, before_ms=self.before_ms, after_ms=self.after_ms):
+            yield self.of_pair(*row.value)
 
 
 @dataclass(frozen=True)
@@ -301,11 +299,9 @@ class Lookup(Paired):
         return self.stream(source).join(source(self.topics[1]), pair, how=self.how, grace=grace, name=self.store)
 
     def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
-        for each in records:
-            if each.topic == "a":
-                rows = rows_of((row for row in records if row.time_ms <= each.time_ms), self.topics[1])
-                if (row := rows.get(self.key_of(each))) or self.how == "left":
-                    yield self.of_pair(each, row)
+        get_rows = keep_last(list_changes(records, self.topics[1]))
+        for row in pair_with_table(self.list_rows(records), get_rows, how=self.how):
+            yield self.of_pair(*row.value)
 
 
 @dataclass(frozen=True)
@@ -329,10 +325,8 @@ class Rows(Paired):
         return joined.filter(lambda value: True) if self.filtered else joined
 
     def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
-        others = rows_of(records, "u")
-        for each in rows_of(records, "t").values():
-            if (other := others.get(self.key_of(each))) or self.how == "left":
-                yield self.of_pair(each, other)
+        pairs = pair_tables(find_last_rows(records, "t"), find_last_rows(records, "u"), how=self.how, on=self.key_of)
+        return (self.of_pair(*both) for both in pairs.values())
 
     def facts(self, outputs: Outputs) -> Iterator[Fact]:
         return super().facts(latest(outputs))
@@ -361,7 +355,7 @@ class Groups(Part):
         )
 
     def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
-        return (([each], (each.group, self.label, 1)) for each in rows_of(records, "t").values())
+        return (([each], (each.group, self.label, 1)) for each in find_last_rows(records, "t").values())
 
     def facts(self, outputs: Outputs) -> Iterator[Fact]:
         for group, counts in latest(outputs):
