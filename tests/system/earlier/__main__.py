@@ -6,6 +6,7 @@ to pytest. They can select fewer tests, so with arguments, code that has not run
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 import subprocess
@@ -30,7 +31,7 @@ def unpack(commit: str, tree: Path) -> None:
     """Write the files of a commit, except its package, into `tree`, and adapt its tests."""
     archive = git("archive", find_commit(commit), "--", ".", ":(exclude)redbroker")
     archive.check_returncode()
-    tree.mkdir()
+    tree.mkdir(parents=True)
     subprocess.run(["tar", "-x", "-C", str(tree)], input=archive.stdout, check=True)
     for path in tree.glob("tests/**/*.py"):
         source = path.read_text()
@@ -72,11 +73,18 @@ def select_tests(tree: Path) -> list[str]:
     return selected
 
 
-def run_tests(python: Path, tree: Path, arguments: list[str]) -> bool:
-    """Run the tests of a release and the added ones, and return whether they have passed."""
+def start_tests(commit: str, folder: Path, arguments: list[str]) -> subprocess.Popen[bytes]:
+    """Unpack a release into a folder, and start its tests and the added ones. They print into the file `output`."""
+    tree = folder / "release"
+    unpack(commit, tree)
+    python = create_environment(folder / "venv", tree)
+    # The last release has the most tests, so the run would wait for it.
+    is_last = commit == list(RELEASES.values())[-1]
+    process_options = ["-n", "2", "--dist", "loadfile"] if is_last else []
     command = [
         *(str(python), "-m", "pytest"),
         *("-c", "additions/pytest.ini", "--rootdir", ".", "--basetemp", str(tree.with_name("tmp"))),
+        *process_options,
         *(f"--deselect={name}" for name in DESELECTED),
         *select_tests(tree),
         "additions/untested.py",
@@ -84,36 +92,40 @@ def run_tests(python: Path, tree: Path, arguments: list[str]) -> bool:
     ]
     # Without it, each process would compile the release's tests and examples again.
     variables = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-    return subprocess.run(command, cwd=tree, env=variables).returncode == 0
+    with (folder / "output").open("w") as output:
+        return subprocess.Popen(command, cwd=tree, env=variables, stdout=output, stderr=output)
 
 
-def check_release(commit: str, arguments: list[str]) -> list[str]:
-    """Run the code of a release, print what has run, and return the problems."""
-    with tempfile.TemporaryDirectory(prefix="earlier-") as name:
-        folder = Path(name).resolve()
-        tree = folder / "release"
-        unpack(commit, tree)
-        python = create_environment(folder / "venv", tree)
-        problems = []
-        if not run_tests(python, tree, arguments):
-            problems.append(
-                "tests have failed, see above; fix: repair RedBroker. If only an old test uses an inner name that has"
-                " changed, add it to EDITS in tests/system/earlier/releases.py"
-            )
-        evidence = Evidence.read(folder / "evidence")
-        problems += check_package(evidence)
-        if not arguments:
-            problems += check_code(evidence, tree)
-        return problems
+def check_release(folder: Path, tests: subprocess.Popen[bytes], *, is_whole: bool) -> list[str]:
+    """Wait for the tests of a release, print their output and what has run, and return the problems."""
+    problems = []
+    if tests.wait() != 0:
+        problems.append(
+            "tests have failed, see above; fix: repair RedBroker. If only an old test uses an inner name that has"
+            " changed, add it to EDITS in tests/system/earlier/releases.py"
+        )
+    print((folder / "output").read_text(errors="replace"), end="")
+    evidence = Evidence.read(folder / "evidence")
+    problems += check_package(evidence)
+    if is_whole:
+        problems += check_code(evidence, folder / "release")
+    return problems
 
 
 def main() -> int:
-    """Check all releases, and return the exit code."""
+    """Check all releases, and return the exit code. They run side by side, because their tests mostly wait."""
+    arguments = sys.argv[1:]
     problems = []
-    for version, commit in RELEASES.items():
-        print(f"\nThe code of {version} ({commit}) with today's package", flush=True)
-        release_problems = check_release(commit, sys.argv[1:])
-        problems += [f"{version}: {problem}" for problem in release_problems]
+    with tempfile.TemporaryDirectory(prefix="earlier-") as name, contextlib.ExitStack() as running:
+        folder = Path(name).resolve()
+        runs = {}
+        for commit in RELEASES.values():
+            runs[commit] = running.enter_context(start_tests(commit, folder / commit, arguments))
+        for version, commit in RELEASES.items():
+            print(f"\nThe code of {version} ({commit}) with today's package", flush=True)
+            release_problems = check_release(folder / commit, runs[commit], is_whole=not arguments)
+            problems += [f"{version}: {problem}" for problem in release_problems]
+    sys.stdout.flush()
     for problem in problems:
         print(problem, file=sys.stderr)
     return 1 if problems else 0

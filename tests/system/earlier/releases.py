@@ -5,12 +5,18 @@ from __future__ import annotations
 RELEASES = {
     "0.7.0": "c5f2ad04",
     "0.8.0": "984bcab9",
+    "0.9.0": "00e529e4",
 }
-"""The commit of each release."""
+"""The commit of each release. `make release` updates from the last one."""
 
 TESTS = (
     "tests/examples/test_*.py",
     "tests/clients/test_*_page.py",
+    "tests/clients/test_handler_pages.py::test_the_tests_of_the_guide_pass",
+    "tests/clients/test_handler_pages.py::test_the_clients_of_the_guide_run",
+    "tests/clients/test_handler_pages.py::test_services_with_shared_declarations_exchange_records",
+    "tests/clients/test_handler_pages.py::test_a_stream_has_the_types_of_a_shared_declaration",
+    "tests/clients/test_outbox_pages.py",
     "tests/system/test_*_page.py",
     "tests/**/test_*port.py::test_the_commands_of_the_manual_work",
     "tests/**/test_asyncapi.py::test_the_example_of_the_guide",
@@ -18,10 +24,13 @@ TESTS = (
 """The tests of a release that run its examples or the code of its manual."""
 
 DESELECTED = (
+    # These would check that today's classes are documented completely, so each new method would fail them.
     "tests/clients/test_sdk_page.py::test_the_example_of_a_class_uses_all_its_methods_and_runs",
     "tests/clients/test_streams_page.py::test_the_reference_is_complete",
+    # This needs Apache Kafka. The case `worker` runs the same block.
+    "tests/clients/test_apache_kafka_page.py::test_the_service_of_the_page_handles_an_order[kafka]",
 )
-"""These would check that today's classes are documented completely, so each new method would fail them."""
+"""The tests that do not run, although TESTS selects them."""
 
 NOT_RUN = {
     "docs/reference/sdk-*.md": "signatures, fragments, and two examples that run only with their indentation restored",

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import gc
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
 from tests.support.servers import Server
 from tests.support.teams import Teams, running_teams
+from tests.support.worker_process import WorkerProcess
 
 
 def pytest_collectstart(collector: pytest.Collector) -> None:
@@ -60,6 +62,13 @@ def anyio_backend() -> str:
 def valkey() -> Iterator[Server]:
     with Server() as server:
         yield server
+
+
+@pytest.fixture
+def cluster(valkey: Server) -> Iterator[SimpleNamespace]:
+    """Run a worker for the tests in `tests/clients`. They use only these two addresses."""
+    with WorkerProcess(valkey.url) as worker:
+        yield SimpleNamespace(storage_url=valkey.url, bootstrap=f"127.0.0.1:{worker.wait_ready()}")
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import textwrap
@@ -30,12 +31,17 @@ from tests.support.servers import Server, wait_until
 from tests.support.worker_process import WorkerProcess
 
 
+def find_blocks(pattern: str, page: Path) -> list[str]:
+    """Return the Python blocks of a page in which `pattern` is found."""
+    blocks = re.findall(r"^```python\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL)
+    return [block for block in blocks if re.search(pattern, block)]
+
+
 def for_each_block(pattern: str, pages: str = "docs/**/*.md") -> pytest.MarkDecorator:
     """Run a test for each Python block of the manual in which `pattern` is found. Its argument is `block`."""
     cases = []
     for page in sorted(ROOT.glob(pages)):
-        blocks = re.findall(r"^```python\n(.*?)^```", page.read_text(), re.MULTILINE | re.DOTALL)
-        cases += [pytest.param(block, id=page.name) for block in blocks if re.search(pattern, block)]
+        cases += [pytest.param(block, id=page.name) for block in find_blocks(pattern, page)]
     return pytest.mark.parametrize("block", cases)
 
 
@@ -105,6 +111,12 @@ def test_a_share_consumer_receives_a_record(block: str, valkey: Server, tmp_path
                 consumer.kill()
 
 
+@for_each_block(r"(?s)app\.test\(\).*assert .*\nasyncio\.run\(main\(\)\)", "docs/guides/stream-*.md")
+def test_a_program_with_streams_passes_its_own_assertions(block: str) -> None:
+    # The tests of the release replace the last line.
+    run_python("-c", block)
+
+
 @dataclass
 class Placed:
     customer: str
@@ -149,6 +161,12 @@ async def test_an_order_in_the_outbox_is_billed(block: str, tmp_path: Path) -> N
         await engine.dispose()
 
 
+@pytest.fixture
+def django_shop(tmp_path: Path) -> Path:
+    """Copy the Django example, so that a test can add blocks to its files."""
+    return shutil.copytree(ROOT / "examples" / "django_shop", tmp_path / "django_shop")
+
+
 DJANGO_OUTBOX = """
 from django.core.management import call_command
 from config.broker import app
@@ -166,11 +184,39 @@ with app.test() as t:
 
 
 @for_each_block(r"outbox\.add\(connection, confirm")
-def test_a_job_in_the_outbox_of_django_runs(block: str, tmp_path: Path) -> None:
+def test_a_job_in_the_outbox_of_django_runs(block: str, django_shop: Path, tmp_path: Path) -> None:
+    # Since 0.9.0, another block declares the outbox.
+    with (django_shop / "config" / "broker.py").open("a") as file:
+        file.writelines(find_blocks(r"\A# config/broker\.py", ROOT / "docs" / "guides" / "outbox.md"))
     program = DJANGO_OUTBOX.format(block=block)
-    project = ROOT / "examples" / "django_shop"
-    output = run_python("manage.py", "shell", "-c", program, folder=project, SHOP_DB=str(tmp_path / "shop"))
+    output = run_python("manage.py", "shell", "-c", program, folder=django_shop, SHOP_DB=str(tmp_path / "shop"))
     assert "To: ann@example.com" in output
+
+
+DJANGO_TRANSACTION = """
+from django.db import connection, transaction
+
+with transaction.atomic():
+    print(connection.queries)
+"""
+
+
+@for_each_block(r"\ADATABASES.*transaction_mode")
+def test_a_transaction_of_django_begins_with_the_write_lock(block: str, django_shop: Path, tmp_path: Path) -> None:
+    with (django_shop / "config" / "settings.py").open("a") as file:
+        file.write(block)
+    database = str(tmp_path / "shop")
+    output = run_python("manage.py", "shell", "-c", DJANGO_TRANSACTION, folder=django_shop, SHOP_DB=database)
+    assert "BEGIN IMMEDIATE" in output
+
+
+def run_with_task_settings(program: str, settings: str, tmp_path: Path) -> str:
+    """Run a program in the project with Django tasks, with more lines of settings. Return what it prints."""
+    # Another task of the project needs the second backend.
+    module = f"from project.settings import *\nat_once = TASKS['at_once']\n{settings}TASKS['at_once'] = at_once\n"
+    (tmp_path / "page_settings.py").write_text(module)
+    folder = ROOT / "tests" / "django_tasks"
+    return run_python("-c", program, folder=folder, DJANGO_SETTINGS_MODULE="page_settings", PYTHONPATH=str(tmp_path))
 
 
 DJANGO_TASK = """
@@ -186,11 +232,34 @@ print(result.return_value)
 """
 
 
-@for_each_block(r"\ATASKS = ")
+@for_each_block(r'\ATASKS = (?!.*"outbox")')
 def test_a_task_of_django_runs(block: str, tmp_path: Path) -> None:
-    # Another task of the project needs the second backend.
-    settings = f"from project.settings import *\nat_once = TASKS['at_once']\n{block}TASKS['at_once'] = at_once\n"
-    (tmp_path / "page_settings.py").write_text(settings)
-    folder = ROOT / "tests" / "django_tasks"
-    variables = {"DJANGO_SETTINGS_MODULE": "page_settings", "PYTHONPATH": str(tmp_path)}
-    assert run_python("-c", DJANGO_TASK, folder=folder, **variables) == "[['tea'], {}]\n"
+    assert run_with_task_settings(DJANGO_TASK, block, tmp_path) == "[['tea'], {}]\n"
+
+
+DJANGO_TASK_IN_OUTBOX = """
+import django
+django.setup()
+from django.core.management import call_command
+from django.db import transaction
+from project.tasks import echo
+
+call_command("migrate", run_syncdb=True, verbosity=0)
+with echo.get_backend().app.test() as t:
+    with transaction.atomic():
+        echo.enqueue("coffee")
+        transaction.set_rollback(True)
+    with transaction.atomic():
+        result = echo.enqueue("tea")
+    t.settle()
+    result.refresh()
+    assert len(t.records("default")) == 1
+print(result.return_value)
+"""
+
+
+@for_each_block(r'\ATASKS = .*"outbox"')
+def test_a_task_of_django_runs_only_after_a_commit(block: str, tmp_path: Path) -> None:
+    databases = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "tasks")}}
+    settings = f"DATABASES = {databases!r}\n{block}"
+    assert run_with_task_settings(DJANGO_TASK_IN_OUTBOX, settings, tmp_path) == "[['tea'], {}]\n"
