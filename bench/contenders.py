@@ -23,8 +23,9 @@ from dataclasses import dataclass, field
 from importlib import resources, util
 from pathlib import Path
 
-from bench.servers import Server, ask_in_sync, ask_ping, cpu_seconds, free_port
+from bench.servers import Server, ask_in_sync, ask_ping, cpu_seconds
 from tests.support.quorum import a_quorum
+from tests.support.servers import free_port
 from tests.system.faults.versions import released
 
 BASELINE = "tansu"

@@ -24,7 +24,8 @@ from bench.contenders import HEARTBEATS, Running, Worker, valkey, worker_on
 from bench.kafka import Kafka
 from bench.libraries import Celery
 from bench.measures import FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKER
-from bench.servers import Server, ServerError, ask_api_versions, ask_ping, free_port
+from bench.servers import Server, ServerError, ask_api_versions, ask_ping
+from tests.support.servers import free_port
 
 ROUND_TRIP_S = 0.001
 PINGS = 300

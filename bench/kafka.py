@@ -24,8 +24,9 @@ from pathlib import Path
 from confluent_kafka.admin import AdminClient  # type: ignore[attr-defined]
 
 from bench.contenders import Contender, Running
-from bench.servers import Server, ServerError, free_port
+from bench.servers import Server, ServerError
 from tests.support.kafka_jars import jars, tool
+from tests.support.servers import free_port
 
 KAFKA = "kafka"
 CLUSTER_ID = "MkU3OEVBNTcwNTJENDM2Qk"

@@ -26,13 +26,6 @@ class ServerError(RuntimeError):
     """A server did not start, or has ended. The message contains its last lines."""
 
 
-def free_port() -> int:
-    """A free TCP port."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
-
-
 def ask(port: int, request: bytes, tls: ssl.SSLContext | None = None) -> bytes:
     """The beginning of the response of the server at `port`; empty if there is none within a second."""
     try:

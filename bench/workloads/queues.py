@@ -8,7 +8,8 @@ import sys
 from bench.contenders import Contender, Running, valkey
 from bench.libraries import QUEUES, QueueLibrary, python
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
-from bench.servers import ask_ping, free_port
+from bench.servers import ask_ping
+from tests.support.servers import free_port
 
 JOBS = 10_000
 JOBS_OF_OTHERS = 1_500

@@ -16,12 +16,13 @@ import uvloop
 
 from bench.contenders import REDBROKER, Contender, Running
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
-from bench.servers import Server, ask_api_versions, free_port
+from bench.servers import Server, ask_api_versions
 from redbroker.engine import Engine
 from redbroker.security.acls import AclBinding, Operation, PatternType, PermissionType, ResourceType
 from redbroker.security.scram import Mechanism, derive
 from redbroker.security.users import make_user_field
 from redbroker.settings.config import Settings
+from tests.support.servers import free_port
 
 TOPIC = "secure"
 USER = "bench"
