@@ -5,7 +5,6 @@ A step takes one virtual second, so nothing is due while the test acts or looks:
     x.5 the step acts ─► x+1 delays, pauses and schedules end ─► x+1.4 all is compared
 
 For many more cases: pytest --hypothesis-profile=long -m long tests/jobs/test_changes_model.py
-For half an hour:    MINUTES=30 pytest -s -m long tests/jobs/test_changes_model.py
 """
 
 from __future__ import annotations
@@ -13,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
 import random
 import re
 import secrets
@@ -62,7 +60,6 @@ QUEUE = "mails"
 URL = VirtualRedis.url
 KEEP_S = 3
 TOPICS = dict(zip(("high", "normal", "low"), list_priority_topics(QUEUE), strict=True))
-MINUTES = float(os.environ.get("MINUTES", 0))
 
 picks = st.integers(0, 11)
 texts = st.sampled_from(["a", "b"])
@@ -425,12 +422,10 @@ class Machine(RuleBasedStateMachine):
             self.patch.undo()
 
 
-@pytest.mark.timeout(3_600 + 60 * MINUTES)
+@pytest.mark.timeout(3_600)
 @pytest.mark.parametrize("examples", quick_and_long(3, settings.default.max_examples // 7))
 def test_a_queue_is_like_its_model(examples: int, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.CRITICAL, "redbroker")
-    end_s = time.monotonic() + 60 * MINUTES
-    rounds = 0
     options = settings(
         max_examples=examples,
         stateful_step_count=20,
@@ -438,7 +433,4 @@ def test_a_queue_is_like_its_model(examples: int, caplog: pytest.LogCaptureFixtu
         suppress_health_check=list(HealthCheck),
     )
     with clocks_of_loops():
-        while not rounds or time.monotonic() < end_s:
-            run_state_machine_as_test(Machine, settings=options)
-            rounds += 1
-    print(f"{rounds * options.max_examples} examples")
+        run_state_machine_as_test(Machine, settings=options)

@@ -14,7 +14,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
 from redbroker.remote.topics import RemoteTopics, TopicConfigs
 from tests.support.remote_engines import redirect
-from tests.support.repetitions import quick_and_long
+from tests.support.repetitions import long_seeds, quick_and_long
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -58,12 +58,12 @@ def draw_sizes(seed: int, count: int) -> list[int]:
     return [*draws.choices([1, 400, 1_500, TOO_LARGE], weights=[8, 4, 2, 2], k=count - 2), TOO_LARGE, 1]
 
 
-@pytest.mark.parametrize("seeds", quick_and_long(4, 40))
+@pytest.mark.parametrize("seeds", quick_and_long(range(4), long_seeds(0, 40)))
 async def test_each_record_is_stored_once_and_in_order_unless_it_is_rejected_alone(
-    connection: Connection, seeds: int
+    connection: Connection, seeds: range
 ) -> None:
     expected = []
-    for seed in range(seeds):
+    for seed in seeds:
         draws = random.Random(seed)
         sends = []
         async with Producer(connection, batch_bytes=draws.choice([5_000, 200_000])) as producer:

@@ -17,7 +17,7 @@ import pytest
 
 from redbroker import RedBroker, hopping, session, sliding, tumbling
 from redbroker.streams.shape_warnings import list_order_warnings
-from tests.support.repetitions import in_long
+from tests.support.repetitions import in_long, long_seeds
 from tests.support.streams import send_together
 
 pytestmark = pytest.mark.virtual_time
@@ -190,7 +190,9 @@ def window_two_paths(program: Program) -> Modelled:
     return program.sum_windows(merged, program.random.choice(KINDS))
 
 
-@pytest.mark.parametrize("seeds", [range(12), *in_long(*(range(first, first + 12) for first in range(12, 120, 12)))])
+@pytest.mark.parametrize(
+    "seeds", [range(12), *in_long(*(long_seeds(first, first + 12) for first in range(12, 120, 12)))]
+)
 @pytest.mark.parametrize("build", [join_sources, window_source, window_delayed, join_two_paths, window_two_paths])
 async def test_records_within_the_grace_have_the_results_of_sql(
     build: Callable[[Program], Modelled], seeds: range, caplog: pytest.LogCaptureFixture

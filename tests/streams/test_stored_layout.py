@@ -17,7 +17,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.streams.continuation import adopt, adopt_topics
 from redbroker.streams.description import Application, read_application
 from redbroker.streams.stored_layout import lay_out_as_before
-from tests.support.repetitions import in_long
+from tests.support.repetitions import seeds
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
@@ -296,7 +296,7 @@ def build_with_partners(url: str, declared: list[str], read: list[str], results:
     return app
 
 
-@pytest.mark.parametrize("seed", [*range(4), *in_long(*range(4, 30))])
+@pytest.mark.parametrize("seed", seeds(quick=4, total=30))
 async def test_a_lookup_never_gets_the_rows_of_another_join(
     valkey: Server, seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -388,7 +388,7 @@ def draw_change(generator: random.Random, accepted: list[str]) -> str:
 
 
 @pytest.mark.parametrize("has_names", [True, False])
-@pytest.mark.parametrize("seed", [*range(4), *in_long(*range(4, 100))])
+@pytest.mark.parametrize("seed", seeds(quick=4, total=100))
 async def test_random_changes_continue_with_right_results_or_are_refused(
     valkey: Server, seed: int, has_names: bool
 ) -> None:
@@ -466,7 +466,7 @@ def list_readers_of_messages(application: Application) -> list[tuple[str, str]]:
     return pairs
 
 
-@pytest.mark.parametrize("seed", [*range(4), *in_long(*range(4, 80))])
+@pytest.mark.parametrize("seed", seeds(quick=2, total=80))
 def test_messages_between_the_steps_of_an_operation_are_never_copied(seed: int) -> None:
     generator = random.Random(seed)
     accepted_changes = 0

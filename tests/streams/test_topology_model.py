@@ -4,18 +4,10 @@ The results are those of the model, or the start is refused with a way out, or t
 harmless change is never refused. The model is in `results/`, and the rest in `mishaps/`:
 
     cases.py draws a case of parts.py ─► world.py runs it ─► judge.py compares
-
-For many more cases: pytest -m long tests/streams/test_topology_model.py
-For half an hour:    MINUTES=30 pytest -s tests/streams/test_topology_model.py
-To repeat one:       CASE="clock 7" pytest -s tests/streams/test_topology_model.py
 """
 
 from __future__ import annotations
 
-import itertools
-import os
-import random
-import time
 from collections import Counter
 
 import pytest
@@ -24,10 +16,8 @@ from tests.streams.mishaps.cases import THEMES, Case, Event, Step, case_of, case
 from tests.streams.mishaps.judge import judge
 from tests.streams.mishaps.parts import Window
 from tests.streams.mishaps.world import World
-from tests.support.repetitions import in_long
+from tests.support.repetitions import in_long, long_seeds
 
-MINUTES = float(os.environ.get("MINUTES", 0))
-CASE = os.environ.get("CASE", "")
 CLASSES = {
     "the window of a join changes": ("deploy", "Join, another before_ms, how=left, several partitions"),
     "a new branch takes the number of an internal topic": (
@@ -71,41 +61,23 @@ def check(name: str, case: Case) -> Counter[str]:
     return world.happened
 
 
-def check_drawn(theme: str, seed: int) -> Counter[str]:
-    return check(f'CASE="{theme} {seed}"', case_of(theme, seed))
+@pytest.mark.parametrize("name", [*QUICK_CLASSES, *in_long(*LONG_CLASSES)])
+def test_nothing_is_wrong_in_silence(name: str) -> None:
+    theme, features = CLASSES[name]
+    happened = check(name, case_with(theme, features))
+    assert happened["a deploy with records in internal topics"] or "hold" not in features
 
 
-if MINUTES or CASE:
+def test_a_bad_record_in_a_backlog_makes_no_record_late() -> None:
+    """They are one batch behind an internal topic, and a window closes before the bad one."""
+    flaws = ["", "", "", "", "no amount", *[""] * 6]
+    steps = [Step("write", ([Event("a", "k0", "k0", 600, flaw) for flaw in flaws],))]
+    check("backlog", Case((Window("one"),), 2, live=False, in_value=False, on_failure="dead-letter", steps=steps))
 
-    @pytest.mark.timeout(600 + 60 * MINUTES)
-    def test_drawn_cases() -> None:
-        if CASE:
-            print(check_drawn(CASE.split()[0], int(CASE.split()[1])))
-            return
-        end_s = time.monotonic() + 60 * MINUTES
-        themes = itertools.cycle(THEMES)
-        happened = Counter[str]()
-        while time.monotonic() < end_s:
-            happened += check_drawn(next(themes), random.randrange(1 << 32)) + Counter(["cases"])
-        print(*(f"{count:6} {name}" for name, count in sorted(happened.items())), sep="\n")
 
-else:
-
-    @pytest.mark.parametrize("name", [*QUICK_CLASSES, *in_long(*LONG_CLASSES)])
-    def test_nothing_is_wrong_in_silence(name: str) -> None:
-        theme, features = CLASSES[name]
-        happened = check(name, case_with(theme, features))
-        assert happened["a deploy with records in internal topics"] or "hold" not in features
-
-    def test_a_bad_record_in_a_backlog_makes_no_record_late() -> None:
-        """They are one batch behind an internal topic, and a window closes before the bad one."""
-        flaws = ["", "", "", "", "no amount", *[""] * 6]
-        steps = [Step("write", ([Event("a", "k0", "k0", 600, flaw) for flaw in flaws],))]
-        check("backlog", Case((Window("one"),), 2, live=False, in_value=False, on_failure="dead-letter", steps=steps))
-
-    @pytest.mark.long
-    @pytest.mark.timeout(600)
-    @pytest.mark.parametrize("theme", THEMES)
-    def test_nor_in_many_more_cases(theme: str) -> None:
-        for seed in range(20):
-            check_drawn(theme, seed)
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", long_seeds(0, 20))
+@pytest.mark.parametrize("theme", THEMES)
+def test_nor_in_many_more_cases(theme: str, seed: int) -> None:
+    check(f"{theme} {seed}", case_of(theme, seed))

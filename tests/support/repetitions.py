@@ -1,4 +1,4 @@
-"""Parameters for tests that run once in `make test`, and more often or with more work in `pytest -m long`.
+"""Parameters for tests that run once in CI, and more often or with more work in `make long`.
 
 @pytest.mark.parametrize("storage", ["valkey", *in_long("cluster", "quorum")])
 @pytest.mark.parametrize("seed", seeds(quick=3, total=30))
@@ -14,6 +14,9 @@ from typing import Any
 
 import hypothesis
 import pytest
+
+seed_offset = 0
+"""What `--seed` adds to the seeds of long cases."""
 
 
 def in_long(*cases: Any) -> list[Any]:
@@ -32,7 +35,12 @@ def in_real_time(why: str, *values: Any) -> Any:
 
 def seeds(*, quick: int, total: int) -> list[Any]:
     """Return the seeds below `total`. All but the first `quick` ones are `long`."""
-    return [*range(quick), *in_long(*range(quick, total))]
+    return [*range(quick), *in_long(*long_seeds(quick, total))]
+
+
+def long_seeds(first: int, end: int) -> range:
+    """Return seeds for long cases. In `make search`, these are as many new ones."""
+    return range(seed_offset + first, seed_offset + end)
 
 
 def quick_and_long(quick_amount: Any, long_amount: Any) -> list[Any]:

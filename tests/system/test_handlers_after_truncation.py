@@ -20,7 +20,7 @@ from tests.client.conftest import connection as connection
 from tests.support.apps import instance_of
 from tests.support.engines import records_in
 from tests.support.reading import FIRST, append, committed, orders, reader, values
-from tests.support.repetitions import in_long
+from tests.support.repetitions import in_long, long_seeds
 from tests.support.servers import Server
 from tests.support.signs import until_called
 from tests.support.transactions import begun
@@ -37,7 +37,7 @@ OPTIONS: dict[str, dict[str, Any]] = {
     "exactly_once, batch": {"exactly_once": True, "batch": 5},
 }
 QUICK_RUNS = [("default", 0), ("parallel", 0), ("exactly_once, dlq", 0), ("exactly_once, batch", 0)]
-FURTHER_RUNS = [run for run in itertools.product(OPTIONS, range(3)) if run not in QUICK_RUNS]
+FURTHER_RUNS = [run for run in itertools.product(OPTIONS, long_seeds(0, 3)) if run not in QUICK_RUNS]
 
 
 def billing(storage: str | Connection, gate: asyncio.Event | None = None, **options: Any) -> RedBroker:

@@ -16,7 +16,7 @@ from redbroker.remote.queues.reader import WorkerShare
 from tests.client.conftest import connection as connection
 from tests.support.reading import append, orders
 from tests.support.remote_engines import redirect
-from tests.support.repetitions import in_long
+from tests.support.repetitions import seeds
 from tests.support.snapshots import Snapshot
 from tests.support.virtual_redis import VirtualRedis
 from tests.support.waiting import until
@@ -24,7 +24,7 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.virtual_time
 
 
-@pytest.mark.parametrize("seed", [0, 1, *in_long(*range(2, 20))])
+@pytest.mark.parametrize("seed", seeds(quick=2, total=20))
 async def test_random_snapshots(valkey: VirtualRedis, seed: int) -> None:
     chance = random.Random(seed)
     app = RedBroker(valkey.url)

@@ -26,7 +26,7 @@ from tests.client.conftest import connection as connection
 from tests.support.apps import instance_of
 from tests.support.reading import FIRST, committed, orders
 from tests.support.remote_engines import redirect
-from tests.support.repetitions import in_long
+from tests.support.repetitions import in_long, long_seeds
 from tests.support.snapshots import EVERYTHING, Snapshot, after_scripts
 from tests.support.virtual_redis import VirtualRedis
 from tests.support.waiting import until
@@ -173,7 +173,7 @@ async def test_a_snapshot_brings_back_a_transaction_that_has_ended(
         assert set((await count_invoices(connection)).values()) == {1}
 
 
-@pytest.mark.parametrize("seed", [9, *in_long(*range(10, 60))])
+@pytest.mark.parametrize("seed", [9, *in_long(*long_seeds(10, 60))])
 async def test_a_transaction_that_loses_a_part_while_it_is_open_is_reported(
     valkey: VirtualRedis, connection: Connection, caplog: pytest.LogCaptureFixture, seed: int
 ) -> None:

@@ -19,7 +19,7 @@ from tests.streams.results.rules import Scope
 from tests.streams.results.script import write_script
 from tests.streams.results.shrinking import shrink
 from tests.streams.results.verdict import find_warned_steps
-from tests.support.repetitions import in_long, in_real_time
+from tests.support.repetitions import in_long, in_real_time, long_seeds
 
 ROOT = Path(__file__).parents[2]
 QUICK_SEEDS = (7, 23, 6, 8, 13, 26, 28, 35, 60, 87, 90, 95, 156, 174, 364, 401)
@@ -36,14 +36,14 @@ PROCESSES_NEED_TIME = "real processes must finish within the referee's patience"
         ("live", QUICK_SEEDS[:3]),
         ("faults", QUICK_SEEDS[:2]),
         *in_long(
-            ("single", range(125)),
-            ("backlog", range(250)),
-            ("live", range(125)),
-            ("faults", range(75)),
-            ("faults-live", range(25)),
+            ("single", long_seeds(0, 125)),
+            ("backlog", long_seeds(0, 250)),
+            ("live", long_seeds(0, 125)),
+            ("faults", long_seeds(0, 75)),
+            ("faults-live", long_seeds(0, 25)),
         ),
-        in_real_time(PROCESSES_NEED_TIME, "redis", range(23)),
-        in_real_time(PROCESSES_NEED_TIME, "redis-live", range(15)),
+        in_real_time(PROCESSES_NEED_TIME, "redis", long_seeds(0, 23)),
+        in_real_time(PROCESSES_NEED_TIME, "redis-live", long_seeds(0, 15)),
     ],
 )
 def test_drawn_programs_give_the_results_of_their_queries(mode: str, seeds: Iterable[int]) -> None:

@@ -18,7 +18,7 @@ from redbroker import RedBroker
 from redbroker.client.connection import Connection
 from tests.client.conftest import connection as connection
 from tests.support.reading import FIRST, orders
-from tests.support.repetitions import in_long
+from tests.support.repetitions import seeds
 from tests.support.snapshots import EVERYTHING, Snapshot, after_scripts
 from tests.support.transactions import begun
 from tests.support.truncation import start_epoch
@@ -60,7 +60,7 @@ async def assert_one_invoice_each(connection: Connection, log_text: str = "") ->
 
 @pytest.mark.parametrize("lost", [EVERYTHING, INPUT], ids=["everything", "input"])
 @pytest.mark.parametrize("repartitions", [False, True], ids=["direct", "repartitioned"])
-@pytest.mark.parametrize("seed", [0, *in_long(*range(1, 8))])
+@pytest.mark.parametrize("seed", seeds(quick=1, total=8))
 async def test_random_snapshots_and_deploys(
     valkey: VirtualRedis,
     connection: Connection,

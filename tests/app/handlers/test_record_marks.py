@@ -228,7 +228,7 @@ def predict_deaths(kills: Mapping[int, int], limit: int, *, after_kill: bool) ->
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("fast_recovery", [False, True])
-@pytest.mark.parametrize("seed", seeds(quick=12, total=150))
+@pytest.mark.parametrize("seed", seeds(quick=4, total=150))
 async def test_deaths_and_dead_letters_follow_the_delivery_limit(
     connection: Connection, seed: int, fast_recovery: bool
 ) -> None:

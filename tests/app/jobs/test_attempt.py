@@ -203,7 +203,7 @@ class Program:
                 self.model.finished_offsets.add(process.offset)
 
 
-@pytest.mark.parametrize("seed", seeds(quick=4, total=40))
+@pytest.mark.parametrize("seed", seeds(quick=2, total=40))
 async def test_the_status_is_that_of_the_model(seed: int) -> None:
     draw = random.Random(seed)
     app = RedBroker()

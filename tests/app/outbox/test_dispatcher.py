@@ -15,6 +15,7 @@ from redbroker.base.progress import DueStep
 from tests.support.apps import host_of
 from tests.support.outbox_service import column
 from tests.support.relays import RelayWatch, Service
+from tests.support.repetitions import in_long, seeds
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -44,8 +45,9 @@ def count_held_rows(service: Service) -> int:
     return sum(len(key.rows) for key in runner._dispatcher._busy_keys.values())
 
 
-@pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
-@pytest.mark.parametrize("key_count", [1, 2_100], ids=["one key", "many keys"])
+@pytest.mark.parametrize(
+    ("key_count", "driver"), [(1, "psycopg"), (2_100, "pysqlite"), *in_long((1, "pysqlite"), (2_100, "psycopg"))]
+)
 async def test_sends_that_hang_delay_no_other_topic_and_fill_no_memory(
     valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch, key_count: int
 ) -> None:
@@ -149,7 +151,7 @@ def group_by_key(values: list[str]) -> dict[str, list[str]]:
 
 
 @pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
+@pytest.mark.parametrize("seed", seeds(quick=1, total=10))
 async def test_the_first_copies_of_each_key_are_in_order_with_two_relays(
     valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

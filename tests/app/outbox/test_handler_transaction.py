@@ -68,7 +68,7 @@ async def test_each_event_has_all_its_effects_once_or_none(database: Any, engine
     async with app.test() as t:
         for number in [*failures, *succeeding]:
             await t.send(orders, number, key=str(number), headers={"outbox-id": f"orders/{number}"})
-            await t.advance(10)
+            await t.advance(4)  # longer than both backoffs
         ways = ("context", "topic", "unawaited", "result")
         records = await t.records(sent)
         for number in failures:

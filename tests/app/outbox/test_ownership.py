@@ -16,6 +16,7 @@ from redbroker.app.outbox import lock, marks, ownership, relay
 from redbroker.app.outbox.clusters import Cluster, TableState, decide
 from redbroker.client.config import warn_once
 from tests.support.outbox_service import column
+from tests.support.repetitions import seeds
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import running_workers
@@ -94,7 +95,7 @@ def second_redis() -> Iterator[Server]:
         yield server
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 10))])
+@pytest.mark.parametrize("seed", seeds(quick=1, total=10))
 async def test_no_other_process_takes_an_event_of_the_service(
     valkey: Server, second_redis: Server, engine: sa.Engine, seed: int
 ) -> None:

@@ -17,7 +17,7 @@ from redbroker.app.jobs.stores import get_queue_store
 from redbroker.app.outbox.unsent_jobs import UnsentJobs
 from redbroker.jobs.redis_store import RedisStore
 from tests.support.outbox_service import METADATA, column
-from tests.support.repetitions import in_long
+from tests.support.repetitions import seeds
 from tests.support.servers import Server, wait_until
 
 
@@ -103,7 +103,7 @@ def send_model_rows(jobs: list[ModelJob]) -> None:
         job.is_sent = True
 
 
-@pytest.mark.parametrize("seed", [*range(4), *in_long(*range(4, 60))])
+@pytest.mark.parametrize("seed", seeds(quick=4, total=60))
 async def test_random_programs_end_as_in_a_model(shop: Shop, seed: int) -> None:
     draw = random.Random(seed)
     jobs: list[ModelJob] = []

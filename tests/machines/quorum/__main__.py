@@ -1,7 +1,7 @@
 """`python -m tests.machines.quorum 5000` runs so many random schedules of each model, and prints what they did.
 
 `… 5000 --first 1000` begins with another seed. Exit code 1: a schedule has broken a promise; it is printed with its
-seed. `make test` runs 200 of each, or QUORUM_SCHEDULES.
+seed. QUORUM_SCHEDULES sets how many the tests run.
 """
 
 from __future__ import annotations

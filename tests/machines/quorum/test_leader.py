@@ -12,14 +12,16 @@ from redbroker.machines.quorum.state import QuorumState
 from redbroker.machines.quorum.voter import Entry, Rejected, Voter
 from tests.machines.quorum.voters_model import Rules, Violation, run
 from tests.machines.quorum.voters_sabotage import FOUND_BY_CHANCE, ChangesAnyVoters, NewestByVersion, ReliesOnWhatItRead
+from tests.support.repetitions import long_seeds, quick_and_long
 
 SCHEDULES = int(os.environ.get("QUORUM_SCHEDULES", "200"))
 
 
-def test_stored_changes_survive_every_schedule() -> None:
-    worlds = [run(seed) for seed in range(SCHEDULES)]
-    assert sum(len(world.acknowledged) for world in worlds) > 2 * SCHEDULES
-    assert sum(len(world.voters) for world in worlds) > 3.5 * SCHEDULES, "voters were added"
+@pytest.mark.parametrize("seeds", quick_and_long(range(SCHEDULES), long_seeds(SCHEDULES, 5 * SCHEDULES)))
+def test_stored_changes_survive_every_schedule(seeds: range) -> None:
+    worlds = [run(seed) for seed in seeds]
+    assert sum(len(world.acknowledged) for world in worlds) > 2 * len(seeds)
+    assert sum(len(world.voters) for world in worlds) > 3.5 * len(seeds), "voters were added"
 
 
 @pytest.mark.parametrize("rules", FOUND_BY_CHANCE.values(), ids=FOUND_BY_CHANCE.keys())

@@ -16,15 +16,15 @@ from tests.machines.quorum.replication_model import Server
 from tests.machines.quorum.shard_model import Rules, run
 from tests.machines.quorum.shard_sabotage import SABOTAGE
 from tests.machines.quorum.voters_model import Violation
-from tests.support.repetitions import quick_and_long
+from tests.support.repetitions import long_seeds, quick_and_long
 
 SCHEDULES = int(os.environ.get("QUORUM_SCHEDULES", "200"))  # of the `long` cases
 
 
 @pytest.mark.parametrize("cluster", [False, True], ids=["servers", "redis cluster"])
-@pytest.mark.parametrize("schedules", quick_and_long(40, SCHEDULES))
-def test_acknowledged_writes_survive_every_schedule(cluster: bool, schedules: int) -> None:
-    worlds = [run(seed, cluster=cluster) for seed in range(schedules)]
+@pytest.mark.parametrize("seeds", quick_and_long(range(40), long_seeds(0, SCHEDULES)))
+def test_acknowledged_writes_survive_every_schedule(cluster: bool, seeds: range) -> None:
+    worlds = [run(seed, cluster=cluster) for seed in seeds]
     assert sum(world.shard.epoch - 1 for world in worlds) > len(worlds), "masters were replaced"
     assert sum(len(world.acknowledged) for world in worlds) > 20 * len(worlds)
 

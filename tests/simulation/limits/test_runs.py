@@ -12,7 +12,7 @@ from typing import NamedTuple
 import pytest
 
 from tests.simulation.test_runs import ROOT
-from tests.support.repetitions import quick_and_long
+from tests.support.repetitions import long_seeds, quick_and_long
 
 PLANTED_RUNS = 60
 
@@ -46,20 +46,20 @@ FAULTS = {
 }
 
 
-def run_seeds(folder: Path, count: int) -> tuple[int, str]:
-    """Return the exit code and the output of the first seeds. If `folder` has a `redbroker`, that one runs."""
+def run_seeds(folder: Path, seeds: range) -> tuple[int, str]:
+    """Return the exit code and the output of the seeds. If `folder` has a `redbroker`, that one runs."""
     environment = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(ROOT)}
-    command = [sys.executable, "-m", "tests.simulation.limits", "0", str(count)]
+    command = [sys.executable, "-m", "tests.simulation.limits", str(seeds.start), str(len(seeds))]
     ended = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
     return ended.returncode, ended.stdout + ended.stderr
 
 
 @pytest.mark.timeout(1_800)
-@pytest.mark.parametrize("count", quick_and_long(4, 150))
-def test_drawn_programs_have_no_anomaly(count: int, tmp_path: Path) -> None:
-    code, output = run_seeds(tmp_path, count)
+@pytest.mark.parametrize("seeds", quick_and_long(range(4), long_seeds(0, 150)))
+def test_drawn_programs_have_no_anomaly(seeds: range, tmp_path: Path) -> None:
+    code, output = run_seeds(tmp_path, seeds)
     assert code == 0, output
-    assert output.count("ok seed") == count
+    assert output.count("ok seed") == len(seeds)
 
 
 def test_each_fault_has_its_place_in_the_source() -> None:
@@ -75,6 +75,6 @@ def test_a_planted_fault_is_found(name: str, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "redbroker", tmp_path / "redbroker")
     path = tmp_path / "redbroker" / fault.file
     path.write_text(path.read_text().replace(fault.right, fault.wrong))
-    code, output = run_seeds(tmp_path, PLANTED_RUNS)
+    code, output = run_seeds(tmp_path, range(PLANTED_RUNS))
     assert code == 1
     assert f" x {fault.anomaly}: " in output

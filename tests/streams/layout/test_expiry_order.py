@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import itertools
+from collections.abc import Callable, Iterator
 from random import Random
 from typing import Any, NamedTuple
 
@@ -94,9 +95,21 @@ def compute_rows(records: list[Sent], topic: str, time_ms: int) -> Rows:
     return {sent.key: sent.value for sent in records if sent.topic == topic and first_ms < sent.time_ms <= time_ms}
 
 
-@pytest.mark.parametrize("strict_order", [False, True])
-@pytest.mark.parametrize(("backlog_size", "partitions"), [(1, 2), (15, 2), (40, 1), (40, 3)])
-@pytest.mark.parametrize("name", SHAPES)
+def needs_strict_order(name: str) -> bool:
+    """Return whether a shape has an internal topic."""
+    return name.startswith("group") or name == "foreign key"
+
+
+def list_cases() -> Iterator[tuple[str, int, int, bool]]:
+    """Yield each shape with each input. The size of the backlog cannot change a warning at the start."""
+    inputs = [(40, 3), (40, 1), (15, 2), (1, 2)]
+    for name, strict_order in itertools.product(SHAPES, [False, True]):
+        only_warns = needs_strict_order(name) and not strict_order
+        for backlog_size, partitions in inputs[:2] if only_warns else inputs:
+            yield name, backlog_size, partitions, strict_order
+
+
+@pytest.mark.parametrize(("name", "backlog_size", "partitions", "strict_order"), list(list_cases()))
 async def test_a_stream_sees_the_rows_that_have_not_expired(
     name: str, backlog_size: int, partitions: int, strict_order: bool
 ) -> None:
@@ -120,8 +133,7 @@ async def test_a_stream_sees_the_rows_that_have_not_expired(
                 async with t.backlog():
                     await send_all(t, records[first : first + backlog_size])
             results = [record.value.decode() for record in await t.records("out")]
-    has_internal_topic = name.startswith("group") or name == "foreign key"
-    if has_internal_topic and not strict_order:
+    if needs_strict_order(name) and not strict_order:
         assert "strict_order=True" in warnings[0]
         return
     assert sorted(results) == sorted(expected.values())

@@ -15,7 +15,7 @@ from redbroker.streams.operator import Transform
 from redbroker.streams.records import Records
 from tests.streams.tasks.test_mixed import Batches
 from tests.streams.tasks.test_task_model import SETTINGS, ms
-from tests.support.repetitions import quick_and_long
+from tests.support.repetitions import long_seeds, quick_and_long
 
 Input = tuple[str, str, int | None]
 """Topic, key and value."""
@@ -115,7 +115,7 @@ def record_changes(table: Any) -> list[tuple[int, str, Any, Any]]:
 
 
 @pytest.mark.parametrize("batch_size", [1, 9])
-@pytest.mark.parametrize("seeds", quick_and_long(range(60), range(60, 1_000)))
+@pytest.mark.parametrize("seeds", quick_and_long(range(60), long_seeds(60, 1_000)))
 async def test_the_changes_lead_from_one_result_of_the_query_to_the_next(seeds: range, batch_size: int) -> None:
     for seed in seeds:
         random = Random(seed)

@@ -72,7 +72,7 @@ async def test_a_record_that_may_belong_to_a_closed_session_is_used_and_counted(
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("seed", seeds(quick=4, total=40))
+@pytest.mark.parametrize("seed", seeds(quick=3, total=40))
 @pytest.mark.parametrize("kind", ["session", "sliding"])
 async def test_windows_differ_from_sql_only_by_records_that_are_counted(app: RedBroker, kind: str, seed: int) -> None:
     """The value of a record is its time, and all times differ. Some records are beyond the grace."""

@@ -12,7 +12,7 @@ import pytest
 
 from redbroker import RedBroker
 from redbroker.base.errors import KafkaError
-from tests.support.repetitions import in_long
+from tests.support.repetitions import seeds
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
@@ -101,7 +101,7 @@ SIDES = [("first", "a"), ("both", "first"), ("first", "second"), ("tripled", "fi
 HOWS = ["inner", "left", "outer"]
 
 
-@pytest.mark.parametrize("seed", [*range(4), *in_long(*range(4, 60))])
+@pytest.mark.parametrize("seed", seeds(quick=4, total=60))
 async def test_an_added_join_has_the_rows_of_the_query(
     valkey: Server, seed: int, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -141,7 +141,7 @@ async def test_an_added_join_has_the_rows_of_the_query(
     assert caplog.text.count("fetches each at its first use") == 3
 
 
-@pytest.mark.parametrize("seed", [*range(6), *in_long(*range(6, 96))])
+@pytest.mark.parametrize("seed", seeds(quick=6, total=96))
 async def test_an_added_join_sends_each_change_of_the_query(valkey: Server, seed: int) -> None:
     """A reader that has the rows of the query from before the deployment keeps them right with the join's changes."""
     generator = random.Random(seed)

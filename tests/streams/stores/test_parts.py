@@ -18,6 +18,7 @@ from redbroker.streams.stores.store import TIME
 from redbroker.streams.tasks.committer import Committer
 from redbroker.streams.tasks.task import Task
 from tests.streams.kafka.driver import Driver, Output
+from tests.support.repetitions import seeds
 from tests.support.streams import with_own_times
 
 Record = tuple[str, Any, int]
@@ -26,7 +27,7 @@ AFTER = 90
 GRACE = 60
 HISTORY = 120
 JOINS = ["inner", "left", "outer", "self"]
-SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))]
+SEEDS = seeds(quick=1, total=20)
 
 
 @pytest.fixture

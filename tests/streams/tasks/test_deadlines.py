@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, hopping, session, tumbling
+from tests.support.repetitions import seeds
 
 MINUTE_MS = 60_000
 BUSY = "k2"
@@ -37,7 +38,7 @@ async def sell(t: Any, dice: Random, lag_ms: int) -> list[int]:
     return [time_ms for time_ms, _ in sales]
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", seeds(quick=4, total=12))
 async def test_the_grace_behind_a_new_key_covers_a_producer_that_is_behind(app: RedBroker, seed: int) -> None:
     dice = Random(seed)
     lag_ms = dice.randrange(MINUTE_MS, 5 * MINUTE_MS)

@@ -119,7 +119,7 @@ async def run_drawn(seed: int, mode: str) -> list[tuple[str, int, int]]:
     return seen
 
 
-@pytest.mark.parametrize("seed", seeds(quick=20, total=100))
+@pytest.mark.parametrize("seed", seeds(quick=12, total=100))
 async def test_a_jump_and_a_backlog_have_the_results_of_small_steps(seed: int) -> None:
     expected = await run_drawn(seed, "steps")
     assert await run_drawn(seed, "jumps") == expected

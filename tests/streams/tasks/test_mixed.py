@@ -19,6 +19,7 @@ from redbroker.streams.tasks.task import Task
 from redbroker.streams.values.serdes import JSON, TEXT
 from tests.streams.kafka.driver import Driver
 from tests.streams.tasks.test_task_model import GRACE, SETTINGS, count, ms, pair, report
+from tests.support.repetitions import long_seeds
 
 Build = Callable[[Any, Any, Any], Any]
 """Gets three streams."""
@@ -152,7 +153,7 @@ async def results_of(build: Build, seed: int, most: int) -> Any:
         return results
 
 
-@pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 12), marks=pytest.mark.long)])
+@pytest.mark.parametrize("seeds", [range(1), pytest.param(long_seeds(1, 12), marks=pytest.mark.long)])
 @pytest.mark.parametrize("name", APPS)
 async def test_the_results_and_counts_are_those_of_one_record_at_a_time(
     name: str, seeds: range, monkeypatch: pytest.MonkeyPatch

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import sqlalchemy as sa
 
+from tests.support import repetitions
 from tests.support.outbox_chain.plans import Fault, draw_faults
 from tests.support.outbox_chain.run import RUN_S_MAX, Chain
 from tests.support.outbox_chain.setup import TABLE_BY_SERVICE, Setup
@@ -106,7 +107,7 @@ def test_each_event_has_one_effect_after_random_faults(
 ) -> None:
     stack_index = STACKS.index((server, library, driver))
     style_index = STYLES.index(style)
-    seed = len(STYLES) * stack_index + style_index
+    seed = repetitions.seed_offset + len(STYLES) * stack_index + style_index
     polling_service = SENDERS[(stack_index + style_index) % len(SENDERS)]  # each stack and each style gets both
     faults = draw_faults(seed, can_cut=server != "sqlite")
     setup = make_setup(style=style, seed=seed, faults=faults, polling_service=polling_service)
