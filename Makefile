@@ -8,7 +8,7 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test coverage lowest newest through thin servers earlier release check check-types check-rest bench faults simulate streams containers clients suites format docs site dashboards clean
+.PHONY: help demo test slow long search coverage lowest newest through thin servers earlier release check check-types check-rest bench faults simulate streams containers clients suites format docs site dashboards clean
 
 help:            ## show this list
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -19,12 +19,26 @@ demo: .venv/.demo   ## send real flights through real clients while a worker is 
 # Tests often wait, so that eight processes use two cores. Each takes whole files, whose tests share servers. Forks save
 # each process the collection of the tests, but they are only safe on Linux.
 PARALLEL := $(if $(filter Linux,$(shell uname)),--forks 8,-n 6 --dist loadfile)
+# For tests that start many programs, or have tight time limits.
+PARALLEL_FEW := $(if $(filter Linux,$(shell uname)),--forks 4,-n 3 --dist loadfile)
+IN_CI := not long and not matrix
+# With SAMPLE=7, a target takes only a few cases of each test; see tests/runs/sampling.py.
+SAMPLING := $(if $(SAMPLE),--sample $(SAMPLE))
 
-test: .venv/.compiled ## run the tests, except the long ones and the client matrix; ARGS="-k fetch": run some
-	@$(PY) -m pytest $(PARALLEL) $(ARGS)
+test: .venv/.compiled ## run the quick tests; ARGS=tests/client or ARGS="-k fetch": these instead, also the slow ones
+	@$(PY) -m pytest $(PARALLEL) $(or $(ARGS),-m "not slow and $(IN_CI)")
 
-coverage: .venv/.test ## run the same tests, and report which statements they do not run
-	@$(PY) -m tests.support.coverage $(PARALLEL) $(ARGS)
+slow: .venv/.compiled ## run the other tests of CI
+	@$(PY) -m pytest $(PARALLEL) -m "slow and $(IN_CI)" $(ARGS)
+
+long: .venv/.compiled ## run the long tests; ARGS=tests/streams: only these; SEED=7000: with other seeds
+	@$(PY) -m pytest $(PARALLEL_FEW) -m long $(SAMPLING) $(if $(SEED),--seed $(SEED)) $(ARGS)
+
+search: .venv/.compiled ## run long tests and faults with new seeds for MINUTES=15; ARGS=--list: show what ran when
+	@$(PY) -m tests.runs.search --minutes $(or $(MINUTES),15) $(PARTS) $(ARGS)
+
+coverage: .venv/.test ## run the quick and the slow tests, and measure the time and the statements of each
+	@$(PY) -m tests.runs.coverage $(PARALLEL) $(ARGS)
 
 # Compiles the tests on two cores, and not in each process of pytest-xdist. An error shows again when they run.
 .venv/.compiled: .venv/.test
@@ -44,18 +58,18 @@ LOWEST := $(addprefix tests/, \
 	operations/records/test_schema_values.py schemas)
 
 lowest: .venv/.lowest ## run a part of the tests with the lowest version of each dependency; ARGS=tests: all of them
-	@.venv/lowest/bin/python -m pytest -n 4 --dist worksteal $(or $(ARGS),$(LOWEST))
+	@.venv/lowest/bin/python -m pytest $(PARALLEL_FEW) $(or $(ARGS),$(LOWEST))
 
 SDK := $(addprefix tests/, \
 	app client django_tasks jobs streams schemas examples clients/test_sdk_*.py base/test_background.py base/test_timeouts.py \
 	base/test_python_internals.py test_pytest_plugin.py)
 
 newest: .venv/.newest ## run the tests of the SDK with the newest Python; NEWEST=PATH: if it is not on the PATH
-	@.venv/newest/bin/python -m pytest -n 4 --dist loadfile $(or $(ARGS),$(SDK))
+	@.venv/newest/bin/python -m pytest $(PARALLEL) $(SAMPLING) $(or $(ARGS),$(SDK))
 
 through: .venv/.compiled ## run the tests of the SDK with kafka://, on a worker and on Apache Kafka; needs Java and Maven
-	@$(PY) -m pytest -n 4 --through worker $(or $(ARGS),tests/client tests/app --ignore tests/app/streams)
-	@$(PY) -m pytest --through kafka $(or $(ARGS),tests/client tests/app/handlers tests/app/test_app.py tests/app/sending/test_result_buffer.py)
+	@$(PY) -m pytest $(PARALLEL) $(SAMPLING) --through worker $(or $(ARGS),tests/client tests/app --ignore tests/app/streams)
+	@$(PY) -m pytest $(SAMPLING) --through kafka $(or $(ARGS),tests/client tests/app/handlers tests/app/test_app.py tests/app/sending/test_result_buffer.py)
 
 thin: .venv/.test    ## install redbroker-sdk outside the clone, and run a service; NEWEST=PATH: as for newest
 	@$(PY) -m tests.system.thin
@@ -66,8 +80,8 @@ servers: .venv/.test ## run a short job on the oldest and newest Redis and Valke
 earlier: .venv/.test ## run the examples and the manual's code of earlier releases with today's package
 	@$(PY) -m tests.system.earlier $(ARGS)
 
-release:         ## run all that must pass before a release; PARTS="lowest faults": only these parts
-	@sh .ci/release $(PARTS)
+release: .venv/.compiled ## run all that must pass before a release; PARTS="lowest voters": only these parts
+	@$(PY) -m tests.runs.release $(PARTS)
 
 check: .venv/.check  ## check style, format, types and imports; with npm, also the examples with pyright
 	@$(MAKE) --no-print-directory -j 2 check-types check-rest
@@ -97,7 +111,7 @@ containers: .venv/.test ## test the image and the compose file in a separate Doc
 	@$(PY) -m tests.system.containers
 
 clients: .venv/.test ## test every Kafka client: logins and transactions; needs Java, Maven, npm, kcat and Go
-	@$(PY) -m pytest -m matrix $(ARGS)
+	@$(PY) -m pytest $(PARALLEL_FEW) -m matrix $(SAMPLING) $(ARGS)
 
 suites: .venv/.test  ## run the tests of other Kafka clients, whose trees are in FOLDER; ARGS=--help shows the options
 	@$(PY) -m tests.clients.suites "$(or $(FOLDER),$(error FOLDER is missing; fix: make suites FOLDER=PATH))" $(ARGS)

@@ -33,6 +33,8 @@ from tests.support.virtual_time import VirtualLoop
 pytest_plugins = ["pytester"]
 
 TOGETHER = ("tests/console/", "tests/engine/tier/", "tests/app/outbox/")  # Chromium, the S3 server, and PostgreSQL
+APART = ("tests/simulation/", "tests/system/test_stream_results.py", "tests/clients/test_share_librdkafka.py")
+"""Each of their tests runs a long program, so they run side by side."""
 FIRST = ("tests/simulation/test_runs.py", *TOGETHER)  # each keeps one process busy for minutes
 SHORT = ("tests/broker/api/", "tests/machines/", "tests/security/", "tests/wire/")
 
@@ -83,6 +85,8 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
 
 def pytest_get_group(item: pytest.Item) -> str | None:
     """Run a whole folder in one process if its tests share a program that starts slowly."""
+    if item.nodeid.startswith(APART):
+        return item.nodeid
     return next((folder for folder in TOGETHER if item.nodeid.startswith(folder)), None)
 
 

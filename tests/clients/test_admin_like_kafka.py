@@ -33,5 +33,6 @@ def test_a_worker_answers_as_kafka_does() -> None:
 
 @pytest.mark.matrix
 @pytest.mark.timeout(600)
+@pytest.mark.long
 def test_recorded_answers(kafka: SecureServers) -> None:
     assert asyncio.run(record(client(kafka))) == KAFKA

@@ -27,6 +27,7 @@ from redbroker.broker.dispatch import read_request
 from redbroker.broker.server import Server
 from redbroker.broker.session import CloseConnection
 from redbroker.wire import schema
+from tests.support import repetitions
 from tests.support.raw import API_VERSIONS, ECHO_KEY, Stage, connected, framed, request, serving_raw
 from tests.support.repetitions import in_long, quick_and_long
 from tests.support.waiting import until
@@ -174,7 +175,7 @@ def mutated(chance: random.Random, frame: bytes) -> bytes:
 @pytest.mark.parametrize(("every_version", "fuzz_s"), [(False, 0.2), *in_long((True, FUZZ_S))])
 def test_fuzzed_requests_are_decoded_or_rejected(every_version: bool, fuzz_s: float) -> None:
     sound = sound_requests(every_version=every_version)
-    seed = int(time.time())
+    seed = repetitions.seed_offset or int(time.time())
     chance = random.Random(seed)
     ends_s = time.monotonic() + fuzz_s
     while time.monotonic() < ends_s:
@@ -192,7 +193,7 @@ def test_fuzzed_requests_are_decoded_or_rejected(every_version: bool, fuzz_s: fl
 @pytest.mark.parametrize(("every_version", "fuzz_s"), [(False, 0.4), *in_long((True, FUZZ_S))])
 async def test_fuzzed_streams_never_stop_the_worker(stage: Stage, every_version: bool, fuzz_s: float) -> None:
     """Send only random bytes. Each connection is closed or idle afterwards, and none needs memory."""
-    seed = int(time.time())
+    seed = repetitions.seed_offset or int(time.time())
     print(f"seed {seed}")
     chance = random.Random(seed)
     requests = sound_requests(every_version=every_version)

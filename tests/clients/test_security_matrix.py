@@ -113,7 +113,23 @@ def name_of(servers: SecureServers) -> str:
     return "apache-kafka" if isinstance(servers, ApacheKafka) else "workers"
 
 
-@pytest.mark.parametrize(("listener", "mechanism"), LOGINS)
+def list_logins(*, is_supported: bool) -> list[tuple[str, str, str]]:
+    """Return the clients, listeners and mechanisms with which a login at a worker succeeds, or the others."""
+    return [
+        (client, listener, mechanism)
+        for client, (listener, mechanism) in itertools.product(CLIENTS, LOGINS)
+        if (mechanism not in UNSUPPORTED.get(("workers", client), ())) == is_supported
+    ]
+
+
+@pytest.mark.parametrize(("client", "listener", "mechanism"), list_logins(is_supported=False), indirect=["client"])
+def test_a_client_reports_a_mechanism_that_it_lacks(
+    servers: SecureServers, client: str, listener: str, mechanism: str, topic: str
+) -> None:
+    assert exchange(client, servers.login(listener, mechanism), topic) != ""
+
+
+@pytest.mark.parametrize(("client", "listener", "mechanism"), list_logins(is_supported=True), indirect=["client"])
 def test_a_client_logs_in_writes_and_reads(
     servers: SecureServers, client: str, listener: str, mechanism: str, topic: str
 ) -> None:
@@ -214,6 +230,7 @@ TOOLS = {
 }
 
 
+@pytest.mark.long
 def test_the_tools_of_apache_kafka_print_the_same(jars: Path, tmp_path: Path, issuer: Issuer) -> None:
     authority = Authority(tmp_path)
 

@@ -17,7 +17,7 @@ import pytest
 from tests.clients.conftest import Cluster
 from tests.support.tools import missing
 
-pytestmark = [pytest.mark.matrix, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.matrix, pytest.mark.long, pytest.mark.timeout(1800)]
 
 FOLDER = os.environ.get("LIBRDKAFKA_TESTS", "")
 TESTS = {
@@ -49,7 +49,8 @@ TESTS = {
 def test_share_groups(cluster: Cluster, tmp_path: Path, test: str, part: str) -> None:
     if not Path(FOLDER, "test-runner").is_file():
         missing(
-            "librdkafka's tests (their folder in LIBRDKAFKA_TESTS)", "docs/internals/contributing.md#releases says how"
+            "librdkafka's tests (their folder in LIBRDKAFKA_TESTS)",
+            "docs/internals/contributing.md#tests-of-other-clients says how",
         )
     config = tmp_path / "test.conf"
     config.write_text(f"bootstrap.servers={cluster.bootstrap}\ntest.timeout.multiplier=3\n")

@@ -19,7 +19,7 @@ from tests.support.kafka_jars import wait_for
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
-pytestmark = [pytest.mark.matrix, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.matrix, pytest.mark.long, pytest.mark.timeout(900)]
 
 MAIN = "org.apache.kafka.streams.tests.StreamsSmokeTest"
 TOPICS = "data echo max min min-suppressed min-raw dif sum sws-raw sws-suppressed cnt avg tagg fk"

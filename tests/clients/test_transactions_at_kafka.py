@@ -12,14 +12,15 @@ import pytest
 
 from tests.clients.transactions.answers import KAFKA, record
 from tests.clients.transactions.random_requests import compare
+from tests.support.repetitions import long_seeds
 from tests.support.secure_servers import SecureServers
 from tests.support.servers import Server
 from tests.support.wire_client import WireClient
 from tests.support.worker_process import WorkerProcess
 
-pytestmark = [pytest.mark.matrix, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.matrix, pytest.mark.long, pytest.mark.timeout(600)]
 
-SEEDS = range(60)
+SEEDS = long_seeds(0, 60)
 AT_ONCE = 3
 
 

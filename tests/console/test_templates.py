@@ -2,7 +2,7 @@
 On a phone, each page shows all that it shows on a wide screen.
 
 The test opens one page of every kind that links lead to, from the overview on. So it finds new pages itself: link them,
-and add to `fill` what they show. `make test` reads the HTML of all of them, and opens only a few in a browser.
+and add to `fill` what they show. CI reads the HTML of all of them, and opens only a few in a browser.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """A browser without scripts and styles, which follows the links of the console and sends its forms.
 
-A page costs Chromium many times as much processor time. So `make test` uses Chromium only for scripts and layout.
+A page costs Chromium many times as much processor time. So CI uses Chromium only for scripts and layout.
 """
 
 from __future__ import annotations

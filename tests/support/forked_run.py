@@ -1,6 +1,6 @@
 """A plugin of pytest: with `--forks N`, the tests are collected once, and then run in N forks of this process.
 
-With pytest-xdist, each process imports and collects all tests itself, which is a tenth of the work of `make test`.
+With pytest-xdist, each process imports and collects all tests itself, which is a tenth of the work of CI.
 
 Each fork takes the next group of tests from a queue, and sends its reports to the parent, which prints them. A group is
 a file, whose tests share servers, or what the hook `pytest_get_group` names.

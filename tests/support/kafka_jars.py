@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import hashlib
 import shutil
 import subprocess
@@ -30,12 +31,21 @@ appender.o.layout.pattern=%p %m%n
 """
 
 
+@contextlib.contextmanager
+def _locked() -> Iterator[None]:
+    """Wait while another process downloads, because it fills the same folders."""
+    with open(Path(tempfile.gettempdir()) / "redbroker-maven.lock", "w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
 def jars() -> Path | str:
     """Return a folder with Apache Kafka, or the reason why there is none."""
     wanted = [f"{group}:{one}:{version}" for group, (version, names) in ARTIFACTS.items() for one in names]
     return libraries(f"kafka-{VERSION}", *wanted)
 
 
+@_locked()
 def libraries(name: str, *wanted: str) -> Path | str:
     """Return a folder with each `GROUP:ARTIFACT:VERSION` and what it needs, or the reason why there is none."""
     if not (shutil.which("java") and shutil.which("mvn")):
@@ -63,6 +73,7 @@ def application(artifact: str) -> Path | str:
     return _maven(folder, "dependency:unpack", f"-Dartifact={artifact}:tar.gz:all", "-DoutputDirectory=.") or folder
 
 
+@_locked()
 def add_own_tests(folder: Path) -> None:
     """Add the jars with the tests of Kafka Streams to a folder of `jars`."""
     for name, kind in OWN_TESTS:

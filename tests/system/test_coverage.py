@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
@@ -9,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support import coverage
+from tests.support.programs import ROOT
 
 MODULE = '''"""Has nine statements."""
 import os
@@ -31,6 +32,8 @@ from redbroker import numbers
 def test_numbers():
     assert numbers.describe(1) == "positive"
     assert numbers.__doc__ == "Has nine statements."
+
+def test_child():
     assert subprocess.run([sys.executable, "-c", "from redbroker import numbers; numbers.die()"]).returncode == -9
 """
 
@@ -44,9 +47,9 @@ def test_a_killed_process_counts_and_a_branch_that_is_not_taken_is_named(tmp_pat
     (tmp_path / "test_numbers.py").write_text(TESTS)
 
     result = subprocess.run(
-        [sys.executable, "-P", coverage.__file__, "test_numbers.py"],
+        [sys.executable, "-m", "tests.runs.coverage", "test_numbers.py"],
         cwd=tmp_path,
-        env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        env=os.environ | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(ROOT)},
         capture_output=True,
         text=True,
         check=False,
@@ -56,3 +59,9 @@ def test_a_killed_process_counts_and_a_branch_that_is_not_taken_is_named(tmp_pat
     assert "7 of 9 statements have run: 77.78%" in result.stdout
     assert (tmp_path / "build/coverage.txt").read_text() == "redbroker/numbers.py: 7 8\n"
     assert not list(package.rglob("*.pyc")), "later programs would run with probes"
+
+    blocks = json.loads((tmp_path / "build/coverage/blocks.json").read_text())
+    [measurements] = (tmp_path / "build/coverage").glob("*.jsonl")
+    in_process, in_child = map(json.loads, measurements.read_text().splitlines())
+    assert [blocks[number][1] for number in in_process["blocks"]] == [[5], [6]]
+    assert [blocks[number][1] for number in in_child["blocks"]] == [[2, 4, 10], [11, 12]]

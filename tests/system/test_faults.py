@@ -29,6 +29,7 @@ ROUNDS = (
 
 def check_outcome(outcome: Outcome) -> None:
     """Check that there are no forbidden anomalies, that all clients exited cleanly, and that each did its work."""
+    outcome.raise_if_timed_out()
     assert outcome.verdict.valid, outcome.verdict.findings
     assert set(outcome.codes.values()) == {0}, outcome.codes
     assert outcome.verdict.counts["acknowledged"] > 500

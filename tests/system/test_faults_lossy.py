@@ -1,4 +1,7 @@
-"""Short runs of services on a storage that loses acknowledged records: they handle all that is left."""
+"""Short runs of services on a storage that loses acknowledged records: they handle all that is left.
+
+They are the part `lossy` of `make release`.
+"""
 
 from __future__ import annotations
 
@@ -31,7 +34,7 @@ def run_services(folder: Path, setup: str, rounds: tuple[list[str], ...], quiet_
         quiet_s=quiet_s,
     )
     outcome = run(plan, folder / "history.jsonl")
-    # This comes first: a process that is too slow for its backlog is killed (None), and leaves unfinished work.
+    outcome.raise_if_timed_out()
     assert set(outcome.codes.values()) == {0}, f"exit codes: {outcome.codes}, findings: {outcome.verdict.fatal()}"
     fatal_findings = [finding for finding in outcome.verdict.findings.values() if finding.fatal]
     assert outcome.verdict.valid, "\n".join(map(str, fatal_findings))
@@ -43,7 +46,7 @@ def run_services(folder: Path, setup: str, rounds: tuple[list[str], ...], quiet_
     return outcome
 
 
-@pytest.mark.long  # `make release` does the same for longer
+@pytest.mark.long
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("setup", ["snapshot", "aof", "log"])
 def test_services_handle_the_records_after_lost_ones(tmp_path: Path, setup: str) -> None:
@@ -51,7 +54,7 @@ def test_services_handle_the_records_after_lost_ones(tmp_path: Path, setup: str)
     assert outcome.verdict.tolerated()["record-lost"] > 10
 
 
-@pytest.mark.long  # `make release` does the same for longer
+@pytest.mark.long
 @pytest.mark.timeout(600)
 def test_services_continue_after_their_groups_have_gone_back(tmp_path: Path) -> None:
     outcome = run_services(tmp_path, "group", GOING_BACK, quiet_s=15)
@@ -61,7 +64,7 @@ def test_services_continue_after_their_groups_have_gone_back(tmp_path: Path) -> 
     assert len(successes) > len(set(successes)), "no commit was lost"
 
 
-@pytest.mark.matrix
+@pytest.mark.long
 @pytest.mark.timeout(1200)
 def test_services_on_apache_kafka_survive_kills_restarts_and_an_unclean_election(tmp_path: Path) -> None:
     fetched(jars(), "Java and Maven")

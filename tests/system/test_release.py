@@ -1,4 +1,4 @@
-"""`make release` passes only if each part has run whole, and has passed."""
+"""`make release` passes only if each part has run whole, and has passed, on one commit."""
 
 from __future__ import annotations
 
@@ -8,43 +8,95 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from tests.runs import parts, release
+from tests.support.checkouts import Checkout
+from tests.support.children import runs
 from tests.support.programs import ROOT
-
-MAKE = """#!/bin/sh
-echo "make $* with REQUIRE_TOOLS=$REQUIRE_TOOLS ARGS=$ARGS"
-[ "$1" != lowest ]
-"""
+from tests.support.servers import wait_until
 
 
-def release(folder: Path, *parts: str) -> subprocess.CompletedProcess[str]:
-    """Run it with a `make` that only prints its call, and fails for `lowest`."""
-    (folder / "make").write_text(MAKE)
-    (folder / "make").chmod(0o700)
-    settings = {"PATH": f"{folder}:{os.defpath}", "ARGS": "-k few"}
-    return subprocess.run(["sh", ".ci/release", *parts], cwd=ROOT, env=settings, capture_output=True, text=True)
+@pytest.fixture
+def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Checkout:
+    checkout = Checkout(tmp_path, monkeypatch)
+    for program in (*release.PROGRAMS, "python3.14"):
+        checkout.install(program, "")
+    monkeypatch.delenv("NEWEST", raising=False)
+    return checkout
 
 
-def results(output: str) -> dict[str, str]:
-    return dict(line.split()[:2] for line in output.rpartition("\n\n")[2].splitlines())
+def read_table(capsys: pytest.CaptureFixture[str]) -> dict[str, str]:
+    rows = re.findall(r"^(\w+) +\d+:\d\d  (\w+)", capsys.readouterr().out.rpartition("\n\n")[2], re.MULTILINE)
+    return {name: outcome for outcome, name in rows}
 
 
-def test_a_failed_part_fails_the_release_and_later_parts_run(tmp_path: Path) -> None:
-    done = release(tmp_path)
-    assert done.returncode == 1
-    assert results(done.stdout).items() >= {"long": "passed", "lowest": "FAILED", "faults": "passed"}.items()
-    assert 'make release PARTS="lowest"' in done.stderr
+def test_all_parts_run_and_their_samples_change_with_the_commit(checkout: Checkout) -> None:
+    assert release.main([]) is None
+    assert len(checkout.list_calls()) == len(release.list_parts(0))
+    release.main(["clients"])
+    checkout.commit()
+    release.main(["clients"])
+    first, repeated, later = [call for call in checkout.list_calls() if call.startswith("clients")]
+    assert first == repeated != later
 
 
-def test_a_single_part_runs_whole_and_requires_its_tools(tmp_path: Path) -> None:
-    done = release(tmp_path, "clients")
-    assert (done.returncode, results(done.stdout)) == (0, {"clients": "passed"})
-    assert "make clients with REQUIRE_TOOLS=1 ARGS=\n" in done.stdout
+def test_a_failed_part_fails_the_release_and_later_parts_run(checkout: Checkout, capsys) -> None:
+    checkout.install("make", '[ "$1" != lowest ]')
+    assert 'make release PARTS="lowest"' in release.main([])
+    assert read_table(capsys) == dict.fromkeys(release.list_parts(0), "passed") | {"lowest": "FAILED"}
 
 
-def test_an_unknown_part_is_an_error(tmp_path: Path) -> None:
-    done = release(tmp_path, "clients", "fault")
-    assert (done.returncode, done.stdout) == (2, "")
-    assert "no part fault; fix: choose from long clients" in done.stderr
+def test_a_timeout_on_an_overloaded_machine_is_named_and_is_no_pass(checkout: Checkout, capsys) -> None:
+    checkout.install("make", "echo 'OVERLOADED: the run timed out'; exit 2")
+    assert "has not passed" in release.main(["voters"])
+    assert read_table(capsys) == {"voters": "OVERLOADED"}
+
+
+def test_a_part_that_hangs_fails_and_its_programs_end(checkout: Checkout, monkeypatch, capsys) -> None:
+    checkout.install("make", "sleep 100 & echo $! >build/pid; wait")
+    monkeypatch.setattr(parts, "PART_S_MAX", 2)
+    assert "has not passed" in release.main(["thin"])
+    assert "run timed out, and the machine was" in capsys.readouterr().out
+    wait_until(lambda: not runs(int(Path("build/pid").read_text())))
+
+
+def test_a_release_that_is_killed_stops_its_part(checkout: Checkout) -> None:
+    checkout.install("make", "sleep 100 & echo $! >build/pid; wait")
+    words = [sys.executable, "-m", "tests.runs.release", "thin"]
+    with subprocess.Popen(words, env=os.environ | {"PYTHONPATH": str(ROOT)}) as process:
+        wait_until(Path("build/pid").read_text)
+        process.terminate()
+    assert process.returncode == 1
+    wait_until(lambda: not runs(int(Path("build/pid").read_text())))
+
+
+def test_a_single_part_runs_whole_and_requires_its_tools(checkout: Checkout, monkeypatch) -> None:
+    checkout.install("make", 'echo "REQUIRE_TOOLS=$REQUIRE_TOOLS ARGS=$ARGS"')
+    monkeypatch.setenv("ARGS", "-k few")
+    assert release.main(["clients"]) is None
+    assert Path("build/release/clients.log").read_text() == "REQUIRE_TOOLS=1 ARGS=\n"
+
+
+def test_a_run_that_cannot_pass_does_not_begin(checkout: Checkout, monkeypatch) -> None:
+    assert "no part fault; fix: choose from " in release.main(["clients", "fault"])
+    monkeypatch.setenv("NEWEST", "python9")
+    assert "needs python9; fix: " in release.main([])
+    Path("new.py").touch()
+    assert "fix: commit them" in release.main([])
+    assert checkout.list_calls() == []
+
+
+def test_a_change_during_the_run_is_no_pass(checkout: Checkout) -> None:
+    checkout.install("make", 'if [ "$1" = thin ]; then touch new.py; else rm new.py; fi')
+    assert "files have changed during the run" in release.main(["thin", "servers"])
+
+
+def test_the_targets_and_files_that_the_parts_name_exist() -> None:
+    makefile = (ROOT / "Makefile").read_text()
+    for command in release.list_parts(0).values():
+        assert f"\n{command.split()[1]}:" in makefile
+        assert [path for path in re.findall(r"tests/[\w/.]+", command) if not (ROOT / path).exists()] == []
 
 
 def test_the_tests_that_the_part_servers_names_exist() -> None:

@@ -35,6 +35,7 @@ async def test_with_recorded_answers() -> None:
 
 @pytest.mark.matrix
 @pytest.mark.timeout(900)
+@pytest.mark.long
 async def test_with_new_cases() -> None:
     classes = fetched(kafka_jars.libraries("schemas", *referee.LIBRARIES), "Java and Maven")
     await check_all(await referee.judged(referee.drawn(secrets.randbits(32), 600), in_memory(), classes), in_memory())

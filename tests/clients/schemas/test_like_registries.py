@@ -26,6 +26,7 @@ def test_the_registry_of_the_tests_gives_the_recorded_answers() -> None:
 
 @pytest.mark.matrix
 @pytest.mark.timeout(900)
+@pytest.mark.long
 async def test_the_recorded_cases_pass_with_apicurio(tmp_path: Path) -> None:
     folder = fetched(kafka_jars.application(APICURIO), "Java and Maven")
     with contextlib.closing(socket.create_server(("127.0.0.1", 0))) as free:

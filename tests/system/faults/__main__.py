@@ -18,6 +18,7 @@ from typing import Annotated
 
 import typer
 
+from tests.runs.overload import explain_timeout, is_timeout, measure_load, take_reading
 from tests.support.servers import redis_binary
 from tests.system.faults import services
 from tests.system.faults.apart import NotPermitted, a_network
@@ -107,12 +108,20 @@ def long_run(
             sys.exit(str(error))
         policy = replace(plan.policy, faultless=True)
         plan = replace(plan, workers=3, clients=clients, released=version, policy=policy)
-    outcome = run(plan, history, roll if old else rounds)
+    start = take_reading()
+    try:
+        outcome = run(plan, history, roll if old else rounds)
+    except Exception as error:
+        if is_timeout(error):
+            error.add_note(explain_timeout(measure_load(since=start)))
+        raise
     text, late = page(outcome)
     report.write_text(text)
     print(f"seed {number}, {outcome.server}: {conclusion(outcome)} ({report})")
     for line in (*late, *outcome.verdict.notes):
         print(line)
+    if outcome.has_timed_out:
+        print(explain_timeout(measure_load(since=start)))
     sys.exit(not outcome.valid)
 
 

@@ -47,6 +47,14 @@ LOGGED = re.compile(r"\[(warning|error|critical) *\] (.*)")
 FINAL_S = 30.0
 BEGIN_S = 120.0
 SHARDS = 2
+LATE = {"unseen", "stalled-group", "idle-member", "late-job", "open-too-long"}
+"""Anomalies that only say that something has taken too long."""
+UNFINISHED = {
+    "-handlers-": {"unhandled"},
+    "-runs-": {"record-unhandled", "job-unended"},
+    "-members-": {"lost-job", "stuck-job"},
+}
+"""What each kind of client leaves if it is killed, because it has not ended in time."""
 
 PLAIN = (
     "confluent-writes",
@@ -168,6 +176,22 @@ class Outcome:
     def valid(self) -> bool:
         """Whether there is no forbidden anomaly, and every client exited cleanly."""
         return self.verdict.valid and all(code == 0 for code in self.codes.values())
+
+    @property
+    def has_timed_out(self) -> bool:
+        """Whether the run has failed, but only in ways that a slow machine can cause."""
+        codes = set(self.codes.values())
+        killed_clients = [name for name, code in self.codes.items() if code is None]
+        explained = set(LATE)
+        for kind, anomalies in UNFINISHED.items():
+            if any(kind in name for name in killed_clients):
+                explained |= anomalies
+        return not self.valid and codes <= {0, None} and self.verdict.fatal().keys() <= explained
+
+    def raise_if_timed_out(self) -> None:
+        """Raise TimeoutError, so that pytest says how busy the machine was."""
+        if self.has_timed_out:
+            raise TimeoutError(f"exit codes: {self.codes}, findings: {self.verdict.findings}")
 
 
 def rounds(nemesis: Nemesis, plan: Plan) -> None:

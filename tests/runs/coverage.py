@@ -2,7 +2,7 @@
 
 Tests kill many of their processes, and coverage.py loses what such a process has run. Its tracing also makes tests miss
 their timeouts. So each module is compiled here with a probe before each block of statements, and stored as its `.pyc`
-file. A probe sets one byte in a file that all processes map into memory. The sources stay as they are.
+file. A probe sets one byte in a file that the process maps into memory. The sources stay as they are.
 
 A block counts as a whole, also if an exception ends it early. Scripts that are not imported, Lua and C do not count.
 """
@@ -12,7 +12,10 @@ from __future__ import annotations
 import ast
 import importlib.util
 import itertools
+import json
 import marshal
+import os
+import shutil
 import struct
 import subprocess
 import sys
@@ -20,12 +23,16 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.runs.measured_tests import FOLDER, HITS_VARIABLE, SHARED_HITS, read_measurements, read_other_blocks
+
 PACKAGES = ("redbroker", "workers")
+BLOCKS_PATH = FOLDER / "blocks.json"
+"""The file and the lines of each block."""
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 BRANCHING = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.Try, ast.TryStar, ast.With, ast.AsyncWith, ast.Match)
 
-MAP_HITS = """
-with open({path!r}, "r+b") as __hits__:
+MAP_HITS = f"""
+with open(__import__("os").environ.get({HITS_VARIABLE!r}, {str(SHARED_HITS)!r}), "r+b") as __hits__:
     __hits__ = __import__("mmap").mmap(__hits__.fileno(), 0)
 """
 IMPORT_HITS = "from redbroker import __hits__"
@@ -41,18 +48,17 @@ class Block:
 
 
 class Probes:
-    """Compiles modules with probes. The probe of `blocks[n]` sets byte `n` of the file `hits_path`."""
+    """Compiles modules with probes. The probe of `blocks[n]` sets byte `n` of a file of hits."""
 
-    def __init__(self, hits_path: Path) -> None:
+    def __init__(self) -> None:
         self.blocks: list[Block] = []
-        self._hits_path = hits_path
 
     def compile_module(self, path: Path) -> None:
         """Write the `.pyc` file that Python loads instead of this source."""
         module = ast.parse(path.read_bytes())
         module.body = self._add_probes(module.body, path)
         is_top = path.parts[-2:] == ("redbroker", "__init__.py")
-        prologue = MAP_HITS.format(path=str(self._hits_path)) if is_top else IMPORT_HITS
+        prologue = MAP_HITS if is_top else IMPORT_HITS
         preamble_length = len(list(itertools.takewhile(is_preamble, module.body)))
         module.body[preamble_length:preamble_length] = ast.parse(prologue).body
 
@@ -114,11 +120,14 @@ def get_compiled_path(path: Path) -> Path:
     return Path(importlib.util.cache_from_source(str(path)))
 
 
-def report(blocks: list[Block], hits: bytes, root: Path) -> None:
+def report(blocks: list[Block], root: Path) -> None:
     """Print the share of the statements that have run, and write the lines of the others into a file."""
+    hit_blocks = read_other_blocks()
+    for test in read_measurements():
+        hit_blocks.update(test.blocks)
     missed_lines = defaultdict(list)
-    for block, is_hit in zip(blocks, hits, strict=True):
-        if not is_hit:
+    for number, block in enumerate(blocks):
+        if number not in hit_blocks:
             missed_lines[block.path.relative_to(root)] += block.lines
     rows = [f"{path}: {' '.join(map(str, sorted(lines)))}\n" for path, lines in missed_lines.items()]
     (root / "build/coverage.txt").write_text("".join(rows))
@@ -132,19 +141,24 @@ def main(pytest_arguments: list[str]) -> int:
     """Measure the packages in the current folder, and return the exit code of pytest."""
     root = Path.cwd()
     paths = sorted(path for package in PACKAGES for path in (root / package).rglob("*.py"))
-    hits_path = root / "build/coverage.hits"
-    hits_path.parent.mkdir(exist_ok=True)
-    probes = Probes(hits_path)
+    shutil.rmtree(FOLDER, ignore_errors=True)
+    FOLDER.mkdir(parents=True)
+    probes = Probes()
     try:
         for path in paths:
             probes.compile_module(path)
-        hits_path.write_bytes(bytes(len(probes.blocks)))
+        SHARED_HITS.write_bytes(bytes(len(probes.blocks)))
+        BLOCKS_PATH.write_text(
+            json.dumps([(str(block.path.relative_to(root)), block.lines) for block in probes.blocks])
+        )
         # To rewrite assertions, pytest would compile the modules of RedBroker again, because it has a plugin.
-        tests = subprocess.run([sys.executable, "-m", "pytest", "--assert=plain", *pytest_arguments], check=False)
+        command = [sys.executable, "-m", "pytest", "--assert=plain", "-ptests.runs.measured_tests", *pytest_arguments]
+        variables = os.environ | {HITS_VARIABLE: str(SHARED_HITS)}
+        tests = subprocess.run(command, env=variables, check=False)
     finally:
         for path in paths:
             get_compiled_path(path).unlink(missing_ok=True)
-    report(probes.blocks, hits_path.read_bytes(), root)
+    report(probes.blocks, root)
     return tests.returncode
 
 

@@ -1,0 +1,89 @@
+"""Runs what must pass before a release, besides `.ci/run`: `make release`. Arguments name the only parts to run."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import sys
+from pathlib import Path
+
+from tests.runs.parts import FAULT_SETUPS, describe_checkout, format_duration, print_results, run_part
+from tests.system.earlier.releases import RELEASES
+
+LOGS = Path("build/release")
+PROGRAMS = ("java", "mvn", "npm", "go", "kcat", "nft", "uv", "micromamba")
+FAULT_MINUTES = 0.5
+COMBINATIONS = (
+    "tests/system/test_drawn_permissions.py",
+    "tests/system/test_mixed_versions.py",
+    "tests/engine/redis/test_probes.py",
+    "tests/app/outbox/test_relay.py",
+    "tests/clients",
+    "tests/system/test_kubernetes.py",
+    "tests/system/test_start_page.py",
+)
+"""Their long cases combine permissions, clients, servers or database drivers, or follow the manual."""
+
+
+def list_parts(seed: int) -> dict[str, str]:
+    """Return the command of each part. The seed chooses the faults and the samples."""
+    *_, last_release = RELEASES.values()
+    fault_runs = {
+        name: f'make faults MINUTES={FAULT_MINUTES} SEED={seed + index} ARGS="{options}"'
+        for index, (name, options) in enumerate(FAULT_SETUPS.items(), start=1)
+    }
+    return {
+        "earlier": "make earlier",
+        **fault_runs,
+        # In so short a time, drawn faults could lose no record. These tests plan their losses.
+        "lossy": "make long ARGS=tests/system/test_faults_lossy.py",
+        "clients": f"make clients SAMPLE={seed} ARGS=\"-m 'matrix and not long'\"",
+        "through": f"make through SAMPLE={seed}",
+        "combinations": f"make long SAMPLE={seed} ARGS=\"-m 'long and not matrix' {' '.join(COMBINATIONS)}\"",
+        "update": f'make faults FROM={last_release} MINUTES={FAULT_MINUTES} SEED={seed} ARGS="--rate 10"',
+        "stored": "make test ARGS=\"-m '' tests/system/test_stored_data.py\"",
+        "servers": "make servers",
+        "thin": "make thin",
+        "lowest": "make lowest",
+        "newest": f"make newest SAMPLE={seed}",
+    }
+
+
+def find_obstacle(checkout: str) -> str | None:
+    """Return why a whole run cannot pass, so that it does not take an hour to show that."""
+    if checkout.endswith("+"):
+        return "a release is tested on one commit, but files have changed; fix: commit them"
+    programs = [*PROGRAMS, os.environ.get("NEWEST") or "python3.14"]
+    if missing := [program for program in programs if not shutil.which(program)]:
+        return f"a release needs {', '.join(missing)}; fix: see docs/internals/contributing.md#releases"
+    return None
+
+
+def main(names: list[str]) -> str | None:
+    """Run the named parts, or all. Return what is wrong."""
+    checkout = describe_checkout()
+    parts = list_parts(seed=int(checkout[:5], 16))
+    if unknown := [name for name in names if name not in parts]:
+        return f"a release has no part {unknown[0]}; fix: choose from {' '.join(parts)}"
+    if not names and (obstacle := find_obstacle(checkout)):
+        return obstacle
+
+    print(f"The output of each part is in {LOGS}.")
+    results = []
+    checkouts = {checkout}
+    for name in names or parts:
+        results.append(run_part(name, parts[name], LOGS))
+        checkouts.add(describe_checkout())
+    print_results(results)
+
+    if failed := [result.name for result in results if result.outcome != "passed"]:
+        return f'{checkout} has not passed. To run only these parts again: make release PARTS="{" ".join(failed)}"'
+    if len(checkouts) > 1:
+        return "files have changed during the run, so no commit has passed; fix: run it in a clone of its own"
+    duration = format_duration(sum(result.seconds for result in results))
+    print(f"{checkout} has passed {len(results)} of {len(parts)} parts in {duration} minutes.")
+    return None
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
