@@ -13,6 +13,7 @@ import pytest
 from tests.simulation.__main__ import arguments
 from tests.simulation.run import LOADS
 from tests.support import repetitions
+from tests.support.repetitions import quick_and_long
 
 ROOT = Path(__file__).parents[2]
 
@@ -37,13 +38,11 @@ def test_a_seed_has_no_anomaly_and_is_repeated_exactly(tmp_path: Path) -> None:
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(("runs", "faults_s"), [(1, 15), *repetitions.in_long((12, 30))])
+@pytest.mark.parametrize("runs", quick_and_long(1, 12))
 @pytest.mark.parametrize("load", ["service-single", "service-cluster"])
-def test_a_service_keeps_its_promise_although_redis_goes_back(
-    load: str, runs: int, faults_s: int, tmp_path: Path
-) -> None:
-    words = (f"--seed={repetitions.seed_offset}", f"--load={load}", f"--runs={runs}", f"--faults-s={faults_s}")
-    code, output = simulated(tmp_path, *words, "--processes=1")
+def test_a_service_keeps_its_promise_although_redis_goes_back(load: str, runs: int, tmp_path: Path) -> None:
+    words = (f"--seed={repetitions.seed_offset}", f"--load={load}", f"--runs={runs}")
+    code, output = simulated(tmp_path, *words, "--faults-s=30", "--processes=1")
     assert code == 0, output
     assert f"runs: {runs}, failed: 0" in output
     assert "restart-from-" in output
