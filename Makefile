@@ -81,7 +81,7 @@ earlier: .venv/.test ## run the examples and the manual's code of earlier releas
 	@$(PY) -m tests.system.earlier $(ARGS)
 
 release: .venv/.compiled ## run all that must pass before a release; PARTS="lowest voters": only these parts
-	@$(PY) -m tests.runs.release $(PARTS)
+	@$(PY) -m tests.runs.release $(PARTS) $(ARGS)
 
 check: .venv/.check  ## check style, format, types and imports; with npm, also the examples with pyright
 	@$(MAKE) --no-print-directory -j 2 check-types check-rest

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 import time
 import traceback
 from collections.abc import Iterator
@@ -60,7 +61,7 @@ class Load:
     def __str__(self) -> str:
         state = "overloaded" if self.is_too_high else "not overloaded"
         description = f"the machine was {state}: load {self.average:.1f} on {self.cores} cores"
-        if self.foreign_share >= 0.05:
+        if sys.platform == "linux":
             description += f", and other programs took {self.foreign_share:.0%} of them"
         return description
 

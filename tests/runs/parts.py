@@ -88,10 +88,18 @@ def run_part(name: str, command: str, logs: Path) -> Result:
 
     details = [line for line in lines if line.startswith("SECOND TRY")]
     if outcome != "passed":
-        details = [*lines[-LAST_LINES:], "", f"During this part, {load}. All its output is in {log_path}."]
+        details = [*select_failure_lines(lines), "", f"During this part, {load}. All its output is in {log_path}."]
         details.append(f"repeat it: {command}")
     print(result, *details, sep="\n    ", flush=True)
     return result
+
+
+def select_failure_lines(lines: list[str]) -> list[str]:
+    """Return the end of an output. Begin with the first error and its command, which many failures would hide."""
+    earlier_lines = lines[:-LAST_LINES]
+    errors = [line for line in earlier_lines if line.startswith("E  ")]
+    commands = [line for line in earlier_lines if line.startswith("repeat it: ")]
+    return [*errors[:1], *commands[:1], *lines[-LAST_LINES:]]
 
 
 def run_command(command: str, log: IO[str]) -> int | None:

@@ -68,7 +68,7 @@ def main(names: list[str]) -> str | None:
     if not names and (obstacle := find_obstacle(checkout)):
         return obstacle
 
-    print(f"The output of each part is in {LOGS}.")
+    print(f"{len(names or parts)} of {len(parts)} parts will run. The output of each is in {LOGS}.")
     results = []
     checkouts = {checkout}
     for name in names or parts:

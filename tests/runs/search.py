@@ -111,18 +111,21 @@ def search(
 
 
 def print_last_runs(names: list[str], last_runs: dict[str, Entry]) -> None:
-    for name in sort_by_neglect(names, last_runs):
+    for name in sorted(names):
         entry = last_runs.get(name)
         if entry is None:
-            print(f"{'never':34} {name}")
+            print(f"{'never':46} {name}")
             continue
-        advice = "" if entry["outcome"] == "passed" else f"; repeat it: {entry['command']}"
-        print(f"{entry['time'][:16]}Z {entry['commit']:9} {entry['outcome']} {name}{advice}")
+        result = Result(name, entry["outcome"], entry["seconds"], entry["command"])
+        advice = "" if result.outcome == "passed" else f"; repeat it: {result.command}"
+        print(f"{entry['time'][:16]}Z {entry['commit']:9} {result}{advice}")
 
 
 def main() -> int:
     """Return 1 unless parts have run, and all of them have passed."""
-    parser = argparse.ArgumentParser(prog="make search", description=__doc__)
+    parser = argparse.ArgumentParser(
+        prog="make search", usage='make search [MINUTES=15] [PARTS="A B"] [ARGS=--list]', description=__doc__
+    )
     parser.add_argument("parts", nargs="*", help="only the parts whose names begin so, such as faults or tests/streams")
     parser.add_argument("--minutes", type=float, required=True, help="begin parts for so long")
     parser.add_argument("--list", action="store_true", help="only show when each part has last run")
@@ -134,7 +137,8 @@ def main() -> int:
     names = list(list_parts(long_files, seed=0))
     for prefix in options.parts:
         if not any(name.startswith(prefix) for name in names):
-            parser.error(f"no part begins with {prefix}; fix: choose from `make search ARGS=--list`")
+            advice = f"make long SEED=7000 ARGS={prefix}" if prefix in long_files else "see make search ARGS=--list"
+            parser.error(f"no part begins with {prefix}; fix: {advice}")
     if options.parts:
         names = [name for name in names if name.startswith(tuple(options.parts))]
     state_folder = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state")
@@ -146,6 +150,7 @@ def main() -> int:
     print(f"The output of each part is in {LOGS}, and the journal is {journal.path}.")
     results = search(long_files, names, options.minutes, journal)
     print_results(results)
+    print(f"This search has run {len({result.name for result in results})} of {len(names)} parts.")
     return 0 if {result.outcome for result in results} == {"passed"} else 1
 
 

@@ -12,11 +12,14 @@ SLOW_LIST = Path("tests/slow.txt")
 
 @cache
 def read_slow_list(root: Path) -> dict[str, set[str]]:
-    """Return the lines that stand below the name of each file."""
+    """Return the lines that stand below the name of each file. `FILE::FUNCTION` in one line counts, too."""
     lines_by_file: dict[str, set[str]] = {}
     for line in (root / SLOW_LIST).read_text().splitlines():
         if line.startswith("tests/"):
-            file_lines = lines_by_file.setdefault(line.strip(), set())
+            file, _, function = line.strip().partition("::")
+            file_lines = lines_by_file.setdefault(file, set())
+            if function:
+                file_lines.add(function)
         elif line.strip() and not line.startswith("#"):
             file_lines.add(line.strip())
     return lines_by_file

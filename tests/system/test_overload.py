@@ -61,7 +61,7 @@ def test_the_time_of_a_running_grandchild_is_no_foreign_load() -> None:
 
 
 def test_a_run_that_only_keeps_the_cores_busy_is_not_overloaded() -> None:
-    assert str(Load(9, cores=2, idle_share=0, foreign_share=0)) == "the machine was not overloaded: load 9.0 on 2 cores"
+    assert "was not overloaded: load 9.0 on 2 cores" in str(Load(9, cores=2, idle_share=0, foreign_share=0))
     assert not Load(1, cores=2, idle_share=0.5, foreign_share=0.5).is_too_high
     assert Load(35, cores=2, idle_share=0, foreign_share=0).is_too_high
 

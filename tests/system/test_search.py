@@ -45,6 +45,12 @@ def test_a_search_continues_where_the_last_one_has_ended(checkout: Checkout) -> 
     assert commits == {first[2]: first_commit} | dict.fromkeys(second, describe_checkout())
 
 
+def test_many_failures_do_not_hide_the_first_one(checkout: Checkout, capsys) -> None:
+    checkout.install("make", "echo 'E   KeyError'; echo 'repeat it: pytest one'; seq 100; exit 1")
+    search_for(1, checkout)
+    assert "E   KeyError\n    repeat it: pytest one\n" in capsys.readouterr().out
+
+
 def test_a_failure_prints_the_command_that_repeats_it_and_the_others_continue(checkout: Checkout, capsys) -> None:
     checkout.install("make", '[ "$1" != faults ]')
     names = search_for(10, checkout)

@@ -20,6 +20,7 @@ def test_trivial(): ...
 def test_costly(): ...
 def test_repeats(): ...
 def test_new(): ...
+def test_added(): ...
 """
 SERVER_BLOCK = 9
 COSTS_AND_BLOCKS = {
@@ -42,7 +43,7 @@ def test_each_test_is_either_quick_or_slow(pytester: pytest.Pytester, monkeypatc
     choice.add_one_of_each_file(tests, {SERVER_BLOCK})
     choice.fill(tests, budget_s=10)
     pytester.makepyfile(**{"tests/test_a": TESTS})
-    (pytester.path / SLOW_LIST).write_text(format_slow_list(tests, choice.names))
+    (pytester.path / SLOW_LIST).write_text(format_slow_list(tests, choice.names) + "tests/test_a.py::test_added")
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
 
@@ -51,7 +52,7 @@ def test_each_test_is_either_quick_or_slow(pytester: pytest.Pytester, monkeypatc
         return [line.partition("::")[2] for line in result.outlines if "::" in line]
 
     assert collect("not slow") == ["test_sizes[1]", "test_real", "test_trivial", "test_new"]
-    assert collect("slow") == ["test_sizes[2]", "test_costly", "test_repeats"]
+    assert collect("slow") == ["test_sizes[2]", "test_costly", "test_repeats", "test_added"]
 
 
 def test_the_listed_files_exist() -> None:
