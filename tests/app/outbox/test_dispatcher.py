@@ -15,7 +15,7 @@ from redbroker.base.progress import DueStep
 from tests.support.apps import host_of
 from tests.support.outbox_service import column
 from tests.support.relays import RelayWatch, Service
-from tests.support.repetitions import in_long, seeds
+from tests.support.repetitions import seeds
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -45,9 +45,8 @@ def count_held_rows(service: Service) -> int:
     return sum(len(key.rows) for key in runner._dispatcher._busy_keys.values())
 
 
-@pytest.mark.parametrize(
-    ("key_count", "driver"), [(1, "psycopg"), (2_100, "pysqlite"), *in_long((1, "pysqlite"), (2_100, "psycopg"))]
-)
+@pytest.mark.parametrize("driver", ["psycopg", "pysqlite"])
+@pytest.mark.parametrize("key_count", [1, 2_100], ids=["one key", "many keys"])
 async def test_sends_that_hang_delay_no_other_topic_and_fill_no_memory(
     valkey: Server, engine: sa.Engine, watch: RelayWatch, monkeypatch: pytest.MonkeyPatch, key_count: int
 ) -> None:
