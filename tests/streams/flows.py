@@ -127,7 +127,9 @@ def declare_regrouped(stream: Callable[[str], Any]) -> Any:
     joined = stream("a").join(stream("b"), lambda one, two: one, within=WITHIN, grace=5 * WITHIN, how="left")
     counts = joined.group_by_key().count()
     rows = counts.group_by(lambda key, count: key).aggregate(
-        list, lambda count, row: [*row, count], lambda count, row: [each for each in row if each != count]
+        list,
+        lambda count, row: [*row, count],
+        lambda count, row: [other for other in row if other != count],
     )
     return rows.to_stream().filter(lambda key, row: key != END).map(lambda key, row: [key, *row])
 
@@ -178,8 +180,8 @@ def flows_app(storage: str | None = None) -> RedBroker:
 def expected_results(events: Iterable[Event]) -> dict[str, Counter[str]]:
     """What each output of `add_flows` must have, without the records that end the time."""
     by_key = defaultdict[str, list[Event]](list)  # the joins of the model take quadratic time
-    for each in sorted(events):
-        by_key[each.key].append(each)
+    for event in sorted(events):
+        by_key[event.key].append(event)
     by_key.pop(END, None)
     return {
         output: Counter(value for group in by_key.values() for value in FLOWS[name].list_results(group))

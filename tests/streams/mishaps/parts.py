@@ -355,7 +355,8 @@ class Groups(Part):
         )
 
     def results(self, records: Sequence[Written]) -> Iterator[tuple[Sequence[Written], Any]]:
-        return (([each], (each.group, self.label, 1)) for each in find_last_rows(records, "t").values())
+        for row in find_last_rows(records, "t").values():
+            yield [row], (row.group, self.label, 1)
 
     def facts(self, outputs: Outputs) -> Iterator[Fact]:
         for group, counts in latest(outputs):
