@@ -30,6 +30,7 @@ class Postgres:
             raise RuntimeError("PostgreSQL is missing; fix: install postgresql")
         self._bin = Path(INITDB).parent
         self._options = options
+        self._server = contextlib.ExitStack()
         self.port = free_port()
 
     def __enter__(self) -> Postgres:
@@ -39,13 +40,26 @@ class Postgres:
                 shutil.chown(self._folder, USER)
             create = [self._bin / "initdb", "-Ddata", "-Upostgres", "-Atrust", "-EUTF8", "--no-sync", "--no-locale"]
             subprocess.run(create, user=USER, cwd=self._folder, check=True, stdout=subprocess.DEVNULL)
-            options = "-D", "data", "-h", "127.0.0.1", "-p", str(self.port), "-k", "", *self._options
-            stack.enter_context(self._running(self.port, signal.SIGQUIT, self._bin / "postgres", *options))
+            stack.callback(self._server.close)
+            self.start()
             self._stack = stack.pop_all()
         return self
 
     def __exit__(self, *_: object) -> None:
         self._stack.close()
+
+    def start(self) -> None:
+        """Start the server again after `stop`, and return when it accepts connections."""
+        options = "-D", "data", "-h", "127.0.0.1", "-p", str(self.port), "-k", "", *self._options
+        running = self._running(self.port, signal.SIGQUIT, self._bin / "postgres", *options)
+        self._process = self._server.enter_context(running)
+
+    def stop(self, *, crash: bool = False) -> None:
+        """Stop the server as `pg_ctl stop` does. With `crash`, it ends at once, and recovers at its next start."""
+        if not crash:
+            self._process.send_signal(signal.SIGINT)
+            self._process.wait()
+        self._server.close()
 
     def new_database(self, driver: str = "psycopg") -> str:
         """Create an empty database, and return its URL for SQLAlchemy."""
@@ -67,7 +81,7 @@ class Postgres:
             yield port
 
     @contextlib.contextmanager
-    def _running(self, port: int, stop: int, *command: Any) -> Iterator[None]:
+    def _running(self, port: int, stop: int, *command: Any) -> Iterator[subprocess.Popen[bytes]]:
         def responds() -> bool:
             assert process.poll() is None, log.read_text()
             with contextlib.suppress(psycopg.OperationalError), connect(port):
@@ -78,7 +92,7 @@ class Postgres:
         with log.open("w") as file, subprocess.Popen(command, user=USER, cwd=self._folder, stderr=file) as process:
             try:
                 wait_until(responds)
-                yield
+                yield process
             finally:
                 process.send_signal(stop)
 
