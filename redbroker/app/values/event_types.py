@@ -15,13 +15,12 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
-from redbroker.app.values.tag_fields import find_tag_field, list_field_names
+from redbroker.app.values.tag_fields import find_tag_field, list_field_names, names_type
 from redbroker.app.values.value_types import class_of, format_type, members_of
 from redbroker.base.types import format_record_position
 from redbroker.client.errors import DeserializationError
 from redbroker.client.serializers import JSON, describe_error, make_serializer
 from redbroker.client.types import ConsumerRecord
-from redbroker.schemas.named import TAGS
 from redbroker.wire.schema_ids import prepend_header_id
 
 if TYPE_CHECKING:
@@ -57,8 +56,10 @@ class EventTypes:
                     f"{format_type(value_type)} is no union of classes. Fix: declare one, as value=Paid | Refunded."
                 )
         elif schema is None or schema.definition._format == "JSON":
-            self._tag_keys, self._members_by_name = find_tag_field(self.members)
-            if len(self.members) == 1 and set(self._tag_keys).isdisjoint(TAGS):
+            tag_keys, self._members_by_name = find_tag_field(self.members)
+            self._tag_keys = tag_keys
+            first_tag = next(iter(self._members_by_name))
+            if len(self.members) == 1 and not names_type(tag_keys, first_tag, self.members[0]):
                 self._doubtful_fields = list_field_names(self.members[0]).difference(self._tag_keys)
                 self._decode_json = make_serializer(self.members[0]).decode
         else:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, NamedTuple
 
 from pydantic.json_schema import JsonSchemaMode
@@ -9,6 +10,13 @@ from pydantic.json_schema import JsonSchemaMode
 from redbroker.app.values.json_schemas import json_schema_of
 from redbroker.app.values.value_types import format_type
 from redbroker.schemas.named import TAGS
+
+TYPE_WORDS = frozenset(
+    {"type", "typename", "kind", "tag", "event", "action", "name", "op", "operation", "command", "verb", "subject"}
+)
+"""A field whose name has only these words, and `GENERAL_WORDS`, names a type: `action`, `eventType`, `@type`."""
+GENERAL_WORDS = frozenset({"event", "message", "msg", "record", "detail"})
+"""Words that fit every event. So `message_type` names a type, and `payment_type` does not."""
 
 
 class FieldKeys(NamedTuple):
@@ -48,6 +56,24 @@ def find_tag_field(members: list[Any]) -> tuple[FieldKeys, dict[Any, Any]]:
             f' as in `type: Literal["{name}"] = "{name}"`.'
         )
     return best[0], candidates[best[0]]
+
+
+def names_type(keys: FieldKeys, tag: Any, member: Any) -> bool:
+    """Return whether the `Literal` field of a topic's only class names its type, and is no constant such as a currency.
+
+    It does if the field is called like that, or if its value repeats the name of the class: "order.paid" in `Paid`.
+    """
+    for key in keys:
+        words = _split_words(key)
+        if words & TYPE_WORDS and words <= TYPE_WORDS | GENERAL_WORDS:
+            return True
+    class_words = _split_words(format_type(member)) - GENERAL_WORDS
+    return bool(class_words) and class_words <= _split_words(str(tag))
+
+
+def _split_words(name: str) -> set[str]:
+    """Return the words of a name in lower case, whether it is written as `event_type`, `eventType` or `EVENT-TYPE`."""
+    return {word.lower() for word in re.findall(r"[A-Z]?[a-z]+|[A-Z]+(?![a-z])", name)}
 
 
 def list_field_names(member: Any) -> set[str]:

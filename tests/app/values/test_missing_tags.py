@@ -1,7 +1,7 @@
 """The type of an event is not guessed from a default, nor from a `Literal` that may be no tag."""
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from typing import Any, Literal
 
 import pytest
@@ -100,3 +100,33 @@ async def test_a_wrong_literal_is_no_new_type(value_type: Any, fields: Any, dlq:
         await t.settle()
         [health] = app.health()["subscriptions"]
     assert [name for name in ("handled", "dead", "unhandled") if health[name]] == [count]
+
+
+@pytest.mark.parametrize(
+    ("class_name", "field", "value", "is_type"),
+    [
+        ("Order", "event", "paid", True),
+        ("Order", "action", "paid", True),
+        ("Order", "eventType", "paid", True),
+        ("Order", "EVENT_NAME", "paid", True),
+        ("Order", "message_type", "paid", True),
+        ("Paid", "status", "paid", True),
+        ("OrderPaidEvent", "what", "shop.order.paid", True),
+        ("Paid", "currency", "EUR", False),
+        ("PriceEur", "currency", "EUR", False),
+        ("Payment", "payment_type", "card", False),
+        ("Event", "version", "1", False),
+        ("Paid", "message", "ok", False),
+    ],
+)
+def test_the_literal_of_a_single_class_is_a_type_or_a_constant(
+    class_name: str, field: str, value: str, is_type: bool
+) -> None:
+    value_type = make_dataclass(class_name, [("id", int), (field, Literal[value])])
+    types = RedBroker().topic("orders", value=value_type).group("ledger")._types
+    record = ConsumerRecord("orders", 0, 0, 0, None, json.dumps({"id": 7, field: "other"}).encode())
+    if is_type:
+        assert types.read(record, keeps_undecodable=True) == ("other", record)
+    else:
+        with pytest.raises(DeserializationError, match="does not fit"):
+            types.read(record, keeps_undecodable=True)
