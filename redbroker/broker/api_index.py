@@ -87,4 +87,5 @@ INDEX: Mapping[int, Entry] = {
     21064: Entry("mark_dismissed", 0, 0),
     21065: Entry("store_rename", 0, 0),
     21066: Entry("wait_for_result", 0, 0),
+    21067: Entry("store_activity", 0, 0),
 }

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.groups import load_snapshot
 from redbroker.admin.reports.groups import BACKLOG_KEYS, GroupSnapshot, MemberRow
+from redbroker.admin.reports.outages import describe_outage
 from redbroker.admin.services import list_processes
 from redbroker.base.units import format_count
 from redbroker.cli.output import build_table, select_columns, watch
@@ -45,10 +46,11 @@ def format_headline(group: GroupSnapshot) -> str:
 
 
 def render(group: GroupSnapshot, history: Sequence[str] = ()) -> RenderableType:
-    """Return the page of a group: a headline, partitions and members, and the recent changes in `history`."""
+    """Return the page of a group: a headline, outages, partitions and members, and the recent changes in `history`."""
     from rich.console import Group as Lines
 
-    lines: list[RenderableType] = [format_headline(group), *render_details(group)]
+    outages = map(describe_outage, group.get("outages", []))
+    lines: list[RenderableType] = [format_headline(group), *outages, *render_details(group)]
     if history:
         lines += ["", *history]
     return Lines(*lines)

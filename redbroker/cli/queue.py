@@ -332,10 +332,11 @@ def format_limit_notes(queue: QueueRow) -> list[str]:
 
 
 def render_summary(rows: Sequence[QueueRow]) -> RenderableType:
-    """Return a table with a row for each queue, and below it a line for each pause, reached limit and error."""
+    """Return a table with a row for each queue, and below it a line for each pause, outage, reached limit and error."""
     from rich.console import Group as Lines
     from rich.text import Text
 
+    from redbroker.admin.reports.outages import describe_outage
     from redbroker.admin.reports.queues import NUMBER_KEYS
 
     if not rows:
@@ -343,10 +344,12 @@ def render_summary(rows: Sequence[QueueRow]) -> RenderableType:
     table_rows = [select_columns(row, ("queue", *NUMBER_KEYS)) for row in rows]
     pause_lines = [format_pause_note(row["queue"]) for row in rows if row["paused"]]
     error_lines = [f"{row['queue']}: {row['error']}" for row in rows if row["error"]]
+    outage_lines: list[str] = []
     limit_lines: list[Text] = []
     for row in rows:
+        outage_lines += [f"{row['queue']}: {describe_outage(outage)}" for outage in row.get("outages", [])]
         limit_lines += map(Text, format_limit_notes(row))
-    return Lines(build_table(table_rows), *pause_lines, *limit_lines, *error_lines)
+    return Lines(build_table(table_rows), *pause_lines, *outage_lines, *limit_lines, *error_lines)
 
 
 def render_jobs(state: str, jobs: Sequence[JobRow]) -> RenderableType:

@@ -27,7 +27,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
     from redbroker.engine.notifications import Notifications
     from redbroker.engine.redis.checks import Finding
     from redbroker.engine.redis.storage import RedisStorage
-    from redbroker.engine.shares.activity import Activity
+    from redbroker.engine.shares.activity import Activity, GroupPart
     from redbroker.engine.shares.dead_letters import DeadLetters
     from redbroker.engine.shares.delayed import Delayed
     from redbroker.engine.shares.limits import Limits
@@ -143,6 +143,10 @@ class Engine:
     async def load_renames(self) -> list[Rename]:
         """Return which groups were renamed."""
         return await self.renames.load()
+
+    async def store_group_reports(self, group: str, part: GroupPart, reports: Mapping[str, bytes]) -> None:
+        """Store what a member tells operators, by name. An empty report deletes that name. Raises KafkaError."""
+        await self.activity.store(group, part, reports)
 
     # The parts are imported when an engine opens: importing its name stays cheap.
 

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Read, ReadResult
     from redbroker.engine.log.lost_writes import LostWrites
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.shares.activity import GroupPart
     from redbroker.machines.assigned_group import HeartbeatResponse
     from redbroker.machines.consumer_group import ConsumerHeartbeat
     from redbroker.machines.transaction import ProducerEpoch
@@ -210,6 +211,7 @@ class ClientEngine(Protocol):
     async def is_reachable(self) -> bool: ...
     async def hidden_retries(self, topic: str, group: str) -> list[str]: ...
     async def load_renames(self) -> list[Rename]: ...
+    async def store_group_reports(self, group: str, part: GroupPart, reports: Mapping[str, bytes]) -> None: ...
 
 
 def require_redis(engine: ClientEngine) -> Engine:

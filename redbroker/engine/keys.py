@@ -107,7 +107,7 @@ Group: rb:{g:NAME}:…
     offset_transactions  hash  as `transactions` of a partition
     pending_offsets  hash  for open transactions: <producer id> <partition> -> an entry as in `offsets`,
                            and <producer id> -> "<partition>\\n …", the partitions that it has there
-    activity_<PART>        hash  of a queue: name -> "<time> <text>", see jobs/activity.py; it expires
+    activity_<PART>        hash  name -> "<time> <text>", see engine/shares/activity.py; it expires
     activity_<PART>_times  zset  these names, scored by the time
     limits       hash     of a queue: its limits and their use, see lua/take_permits.lua; it expires
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -32,6 +32,7 @@ from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.renames import Rename
+    from redbroker.engine.shares.activity import GroupPart
     from redbroker.settings.config import Settings
 
 APIS = (
@@ -56,6 +57,7 @@ APIS = (
     "end_txn",
     "list_groups",
     "report",
+    "store_activity",
     "call_queues",
     "lock_jobs",
     "wait_for_result",
@@ -130,6 +132,19 @@ class RemoteEngine:
             raise KafkaError(ErrorCode(response.error_code), response.error_message or "")
         renames: list[Rename] = orjson.loads(response.json)
         return renames
+
+    async def store_group_reports(self, group: str, part: GroupPart, reports: Mapping[str, bytes]) -> None:
+        """Store what a member tells operators, by name. Kafka and workers of 0.9 store nothing. Raises KafkaError."""
+        if not self.brokers.has_api("store_activity"):
+            return
+        response = await self.brokers.ask(
+            "store_activity",
+            connection_name="activity",  # a quota pauses a whole connection
+            group_id=group,
+            part=part,
+            reports=[{"name": name, "text": text} for name, text in reports.items()],
+        )
+        self.brokers.check(response, (Permission.READ_GROUP, group))
 
     async def hidden_retries(self, topic: str, group: str) -> list[str]:
         """Return a warning for each topic with retries of this group that this login may not read.

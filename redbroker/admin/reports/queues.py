@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NotRequired, TypedDict, cast
 
 from redbroker.admin.reports import ReportRequest, groups
 from redbroker.admin.reports.groups import GroupSnapshot
+from redbroker.admin.reports.outages import OutageRow
 from redbroker.admin.reports.queue_limits import LimitRow, count_running, load_limits
 from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, value_or_raise
@@ -62,6 +63,8 @@ class QueueRow(TypedDict):
     paused: bool
     limits: NotRequired[list[LimitRow]]
     """Older workers omit it."""
+    outages: NotRequired[list[OutageRow]]
+    """What its processes wait for now. Older workers omit it."""
     error: str | None
 
 
@@ -205,6 +208,7 @@ def _build_error_row(engine: Engine, name: str, error: str) -> QueueRow:
         "oldest_s": None,
         "paused": engine.topics.configs.is_paused(name),
         "limits": [],
+        "outages": [],
         "error": error,
     }
 
@@ -232,6 +236,7 @@ async def _summarize_group(engine: Engine, group_snapshot: GroupSnapshot, reques
         "oldest_s": group_snapshot["lag_s"],
         "paused": engine.topics.configs.is_paused(name),
         "limits": limits,
+        "outages": group_snapshot["outages"],
         "error": None,
     }
 

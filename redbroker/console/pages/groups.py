@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -14,6 +15,7 @@ from redbroker.admin.renames import describe_rename, load_visible_renames
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.groups import is_application, load_snapshot
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
+from redbroker.admin.reports.outages import OutageRow, load_outage_rows
 from redbroker.admin.services import list_processes, list_running_labels
 from redbroker.base.errors import KafkaError
 from redbroker.console.access import Permission
@@ -29,6 +31,7 @@ if TYPE_CHECKING:
 
     from redbroker.console.access import ConsoleUser
     from redbroker.console.context import Console
+    from redbroker.machines.group import Group
 
 
 GROUPS_MAX = 100
@@ -70,7 +73,20 @@ async def show_groups(request: Request) -> Response:
             row["members"] = 0
         sees_all_topics = user.sees_whole_group(row["group"], console.history.lag_rows)
         row["trend"] = format_trend_line(console.history.get_lag(row["group"])) if sees_all_topics else ""
+    outage_loads = (_load_outages(console, row["group"], group) for row, group in zip(rows, stored_groups, strict=True))
+    for row, outages in zip(rows, await asyncio.gather(*outage_loads), strict=True):
+        row["outages"] = outages
     return render_page(request, "groups/groups.html", rows=rows, listing=listing, total=len(names))
+
+
+async def _load_outages(console: Console, name: str, group: Group | KafkaError | None) -> list[OutageRow]:
+    """Return the outages that a group waits for, or none if the group is gone or cannot be read."""
+    if group is None or isinstance(group, KafkaError):
+        return []
+    try:
+        return await load_outage_rows(console.engine, name, group)
+    except KafkaError:
+        return []
 
 
 async def _load_lag_rows(console: Console, names: list[str]) -> dict[str, list[LagRow] | None]:

@@ -1,4 +1,4 @@
--- store_activity: stores what a process reports about the jobs of a queue.
+-- store_activity: stores what a process reports about the jobs of a queue, or about its group.
 --
 -- If `needs_group` is 1, it does nothing without the group.
 --

@@ -1,4 +1,6 @@
-"""What the processes of a queue report to operators: `engine.activity`. `redbroker/jobs/activity.py` reads it.
+"""What the processes of a queue or a group report to operators: `engine.activity`.
+
+`redbroker/jobs/activity.py` and `redbroker/engine/groups/outage_reports.py` read it.
 
 No job depends on it. So it has limits, expires, is not stored while Redis is too full, and a failover may lose it.
 """
@@ -22,17 +24,27 @@ log = logging.getLogger(__name__)
 
 Part = Literal["functions", "running", "errors", "limits"]
 """What a process of the queue may report."""
-StoredPart = Part | Literal["emptied"]
+GroupPart = Literal["outages"]
+"""What a member of any group may report."""
+StoredPart = Part | GroupPart | Literal["emptied"]
 """`queue empty` notes in "emptied" which jobs it has removed."""
 LIMITS: Mapping[StoredPart, tuple[int, int]] = {
     "functions": (3_900_000, 1_000),
     "running": (3_900_000, 1_000),
     "errors": (7 * 86_400_000, 5_000),
     "limits": (3_900_000, 2_000),
+    "outages": (60_000, 1_000),
     "emptied": (30 * 86_400_000, 5_000),
 }
 """For each part: for how many ms it keeps a report, and how many reports it keeps."""
-AT_ONCE: Mapping[StoredPart, int] = {"functions": 10, "running": 100, "errors": 1_000, "limits": 100, "emptied": 1_000}
+AT_ONCE: Mapping[StoredPart, int] = {
+    "functions": 10,
+    "running": 100,
+    "errors": 1_000,
+    "limits": 100,
+    "outages": 100,
+    "emptied": 1_000,
+}
 """For each part: how many reports one command reads."""
 READ_BYTES_MAX = 16 << 20
 
@@ -45,7 +57,7 @@ class Report(NamedTuple):
 
 
 class Activity:
-    """Reports by queue, part and name. All calls can be repeated, and raise KafkaError."""
+    """Reports by queue or group, part and name. All calls can be repeated, and raise KafkaError."""
 
     def __init__(self, storage: Storage, pressure: Pressure, prefix: str) -> None:
         self._storage = storage

@@ -1,0 +1,59 @@
+"""The outages that a group or a queue waits for, as its members report them."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from typing import TYPE_CHECKING, TypedDict
+
+from redbroker.admin.moments import format_time
+from redbroker.engine.groups.outage_reports import ReportedOutage, load_outages
+from redbroker.machines.reconciliation import get_label
+from redbroker.operations.wording import format_duration
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.machines.group import Group
+
+
+class OutageRow(TypedDict):
+    """A handler or job function that waits for an outage, in one process or in several."""
+
+    function: str
+    since_ms: int
+    """When the first of these processes began to wait."""
+    duration_s: float
+    reason: str
+    """The last error in that process."""
+    members: list[str]
+
+
+async def load_outage_rows(engine: Engine, name: str, group: Group) -> list[OutageRow]:
+    """Return a row for each function of a group that waits for an outage, oldest first. Raises KafkaError."""
+    sdk_members = [member.id for member in group.members.values() if get_label(member)]
+    outages_by_member = await load_outages(engine.activity, name, sdk_members)
+    outages_by_function = defaultdict[str, dict[str, ReportedOutage]](dict)
+    for member_id, outages in outages_by_member.items():
+        for outage in outages:
+            outages_by_function[outage.function][member_id] = outage
+    rows: list[OutageRow] = []
+    for function, by_member in outages_by_function.items():
+        first = min(by_member.values(), key=lambda outage: outage.since_ms)
+        rows.append(
+            {
+                "function": function,
+                "since_ms": first.since_ms,
+                "duration_s": round(max(0.0, time.time() - first.since_ms / 1000), 1),
+                "reason": first.reason,
+                "members": sorted(by_member),
+            }
+        )
+    return sorted(rows, key=lambda row: row["since_ms"])
+
+
+def describe_outage(outage: OutageRow) -> str:
+    """Return a line such as `book waits for an outage since 2026-01-31 12:00:00 (38 s), in 2 processes: OSError`."""
+    since = f"{format_time(outage['since_ms'])} ({format_duration(outage['duration_s'])})"
+    member_count = len(outage["members"])
+    processes = "1 process" if member_count == 1 else f"{member_count:,} processes"
+    return f"{outage['function']} waits for an outage since {since}, in {processes}: {outage['reason']}"

@@ -1,0 +1,93 @@
+"""Tells operators that a member waits for an outage: see `redbroker/engine/groups/outage_reports.py`."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING
+
+from redbroker.base.errors import KafkaError
+from redbroker.engine.groups.outage_reports import REFRESH_S, ReportedOutage, encode_report
+
+if TYPE_CHECKING:
+    from redbroker.engine.interface import ClientEngine
+
+log = logging.getLogger(__name__)
+
+GAP_S = 0.2
+"""The least time between two reports, however often outages begin and end."""
+LINE_CHARACTERS = 2_000
+"""So much of a reason is searched for secrets. It is ten times what a report keeps."""
+SECRETS = (
+    re.compile(r"(?<=://)\S+(?=@)"),  # the login in a URL
+    re.compile(r"(?<=\?)[^\s'\"]*=[^\s'\"]*"),  # the query of a URL
+    re.compile(r"(?:(?<=Bearer )|(?<=Basic ))\S+"),
+)
+NAMED_SECRET = re.compile(
+    r"""((?:pass(?:word|wd|phrase)?|pwd|secret|token|key)['"]?\s*[=:]\s*)('[^']*'|"[^"]*"|\{[^}]*\}|\S+)""",
+    re.IGNORECASE,
+)
+
+
+def hide_secrets(reason: str) -> str:
+    """Return the first line of an error's text, with `***` for what looks like a password or a token.
+
+    Everyone who may describe a group sees it. Further lines often have data, such as the parameters of a statement.
+    """
+    line = reason.partition("\n")[0][:LINE_CHARACTERS]
+    for secret in SECRETS:
+        line = secret.sub("***", line)
+    return NAMED_SECRET.sub(r"\1***", line)
+
+
+class OutageReporter:
+    """Reports the outages of one member while there are any. Without an outage, it has no timer and sends nothing.
+
+    get_member_id  returns the id that the member has now, or None if it is not in the group
+    list_outages   returns what the member waits for now
+    """
+
+    def __init__(
+        self,
+        engine: ClientEngine,
+        group: str,
+        *,
+        get_member_id: Callable[[], str | None],
+        list_outages: Callable[[], Iterable[ReportedOutage]],
+    ) -> None:
+        self._engine = engine
+        self._group = group
+        self._get_member_id = get_member_id
+        self._list_outages = list_outages
+        self._changed = asyncio.Event()
+
+    def wake(self) -> None:
+        """Report now. Call it when an outage begins or ends."""
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Report each change, and regularly during an outage, until cancelled."""
+        while True:
+            await self._changed.wait()
+            self._changed.clear()
+            outages = [outage._replace(reason=hide_secrets(outage.reason)) for outage in self._list_outages()]
+            await self._store(outages)
+            await asyncio.sleep(GAP_S)
+            if outages:
+                refresh = asyncio.get_running_loop().call_later(REFRESH_S - GAP_S, self.wake)
+                try:
+                    await self._changed.wait()
+                finally:
+                    refresh.cancel()
+
+    async def _store(self, outages: list[ReportedOutage]) -> None:
+        """Store the report, or delete it. A failure needs no retry: the next report follows, or this one expires."""
+        member_id = self._get_member_id()
+        if member_id is None:
+            return
+        try:
+            await self._engine.store_group_reports(self._group, "outages", {member_id: encode_report(outages)})
+        except KafkaError as error:
+            log.debug("Group %r: its outages cannot be reported: %s", self._group, error)
