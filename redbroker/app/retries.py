@@ -16,6 +16,7 @@ the state of its attempts:
     redbroker-behind            offset of an earlier record that kept the group from committing; in dead letters only
     redbroker-cause             class and message of the exception
     redbroker-traceback         end of the traceback; in dead letters only
+    redbroker-at-fault          present if the error is in `outage_on`, but other calls succeeded; in retries only
     redbroker-rerun             random id, if a user has sent the record to this group again; in retry topics only
 
 With `keep_order`, a failed record gets the same headers, but waits in memory: see `handlers/ordered_executor.py`.
@@ -44,6 +45,7 @@ __all__ = [
     "check_job_retry",
     "find_earlier_attempts",
     "format_origin",
+    "list_causes",
     "parse_history",
     "parse_origin",
     "read_rerun_id",
@@ -54,12 +56,16 @@ HEADER_PREFIX = "redbroker-"
 SOURCE_HEADER = HEADER_PREFIX + "source"
 BEHIND_HEADER = HEADER_PREFIX + "behind"
 RERUN_HEADER = HEADER_PREFIX + "rerun"
+AT_FAULT_HEADER = HEADER_PREFIX + "at-fault"
 CAUSE_LENGTH_MAX = 1_000
 TRACEBACK_BYTES_MAX = 3_000
 FAILURE_BYTES_MAX = 8_192
 """Most bytes that the headers of a failure add to a record. Retry and dead-letter topics accept that much more."""
 ATTEMPTS_MAX = 20
 RERUN_ID_LENGTH = 16
+CAUSES_MAX = 100
+ADDED_FIELDS = {"outage_on": (), "keep_order": False}
+"""The fields of `Retry` that earlier versions lack, the newest first, with their defaults."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +80,9 @@ class Retry:
     on             the exceptions that are retried. After others, the record goes to the dead-letter topic at once
     keep_order     later records with the same key wait until the failed one is done or a dead letter. It waits in
                    memory, not in a retry topic. Handlers with `batch` and queues reject this
+    outage_on      the exceptions that mean that something the function needs is away, also as the cause of another
+                   one. The record or job waits for its return, and uses no attempt, unless other calls succeed
+                   meanwhile. The database of an inbox or outbox needs no entry
 
     With `on=()`, no exception is retried. A job then runs again only if its process has died or it raises `TryAgain`.
     An argument that is out of range raises ValueError.
@@ -90,6 +99,7 @@ class Retry:
     on: tuple[type[Exception], ...] = (Exception,)
     _: KW_ONLY  # the fields of a subclass keep their positions
     keep_order: bool = False
+    outage_on: tuple[type[Exception], ...] = ()
 
     if TYPE_CHECKING:  # the arguments are any durations, and the fields are seconds
 
@@ -103,6 +113,7 @@ class Retry:
             on: tuple[type[Exception], ...] = ...,
             *,
             keep_order: bool = ...,
+            outage_on: tuple[type[Exception], ...] = ...,
         ) -> None: ...
 
     def __post_init__(self) -> None:
@@ -121,14 +132,17 @@ class Retry:
             raise ValueError(f"factor = {self.factor} is wrong: 1 or more.")
         if not isinstance(self.keep_order, bool):
             raise TypeError(f"keep_order = {self.keep_order!r} is wrong: True or False.")
-        try:
-            isinstance(self, self.on)  # only to find out whether `isinstance` accepts `on`
-        except TypeError:
-            raise ValueError(f"on = {self.on!r} is wrong: a tuple of exceptions, as in on=(TimeoutError,).") from None
+        for name in ("on", "outage_on"):
+            classes = getattr(self, name)
+            try:
+                isinstance(self, classes)  # only to find out whether `isinstance` accepts them
+            except TypeError:
+                message = f"{name} = {classes!r} is wrong: a tuple of exceptions, as in {name}=(TimeoutError,)."
+                raise ValueError(message) from None
 
     def __repr__(self) -> str:
-        """Show all fields, but `keep_order` only if it is set: queues, which reject it, show their `Retry`, too."""
-        names = [field.name for field in fields(self) if field.name != "keep_order" or self.keep_order]
+        """Show all fields, but `keep_order` and `outage_on` only if they are set."""
+        names = [field.name for field in fields(self) if field.name not in ADDED_FIELDS or getattr(self, field.name)]
         arguments = ", ".join(f"{name}={getattr(self, name)!r}" for name in names)
         return f"{type(self).__qualname__}({arguments})"
 
@@ -149,13 +163,30 @@ class Retry:
             return all(map(self._is_retriable, error.exceptions))
         return isinstance(error, self.on)
 
+    def _lists_as_outage(self, error: BaseException) -> bool:
+        """Return whether `outage_on` lists the exception, or one of its causes."""
+        return bool(self.outage_on) and any(isinstance(cause, self.outage_on) for cause in list_causes(error))
+
+
+def list_causes(error: BaseException) -> list[BaseException]:
+    """Return an exception and those that its traceback shows: causes, contexts and the members of groups."""
+    causes = [error]
+    for cause in causes:  # the list grows
+        linked = [cause.__cause__ if cause.__suppress_context__ else cause.__context__]
+        if isinstance(cause, BaseExceptionGroup):
+            linked += cause.exceptions
+        causes += [other for other in linked if other is not None]
+        del causes[CAUSES_MAX:]  # causes can form a cycle
+    return causes
+
 
 def _restore_pickled(retry: Retry, values: list[object]) -> None:
-    """Set the fields of an unpickled `Retry`. The `values` of 0.8.0 lack `keep_order`, which is then False."""
+    """Set the fields of an unpickled `Retry`. Those that the `values` of an earlier version lack get defaults."""
     names = [field.name for field in fields(retry)]
-    if len(values) < len(names):
-        names.remove("keep_order")
-        object.__setattr__(retry, "keep_order", False)
+    for name, default in ADDED_FIELDS.items():
+        if len(values) < len(names):
+            names.remove(name)
+            object.__setattr__(retry, name, default)
     for name, value in zip(names, values, strict=False):
         object.__setattr__(retry, name, value)
 

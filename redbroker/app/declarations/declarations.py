@@ -15,6 +15,7 @@ from redbroker.streams.topology import Topology
 from redbroker.streams.values.own_types import Types
 
 if TYPE_CHECKING:
+    from redbroker.app.calls.outages import DatabaseProbe
     from redbroker.app.calls.runner import Runner
     from redbroker.app.config import AppConfig
     from redbroker.app.declarations.typed_topic import TypedTopic
@@ -46,6 +47,8 @@ class Declarations:
         self.unsent_jobs: JobFinder | None = None  # None if the app has no outbox
         self.outbox: Any = None  # the `Outbox`, if the app has one
         self.inbox_cleaners: list[Callable[[], Coroutine[Any, Any, None]]] = []  # each deletes one inbox's old rows
+        self.databases: list[Any] = []  # the `Database` of each inbox and of the outbox
+        self.create_database_probe: Callable[[], DatabaseProbe | None] = lambda: None  # for all of `databases`
         self.hooks = Hooks()
         self.topology = Topology(types=Types(cached_serializer))
         self.sender = Sender(app, config, calls, topics=self.topics, queues=self.queues, to_bytes=self.to_bytes)

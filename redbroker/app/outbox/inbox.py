@@ -14,6 +14,7 @@ from redbroker.app.calls.context import Context
 from redbroker.app.handlers.batch_context import BatchRecord
 from redbroker.app.jobs.job import Job
 from redbroker.app.outbox.database import AsyncTransaction, Database, Statements, describe_error
+from redbroker.app.outbox.database_probe import add_database
 from redbroker.app.outbox.handler_transaction import TransactionalHandler
 from redbroker.app.outbox.table_schema import ON_SHARED_INBOX
 from redbroker.app.outbox.transaction_sends import check_outbox
@@ -57,6 +58,7 @@ class Inbox:
         self._keep_ms = to_ms("keep", keep, min_ms=1_000, max_ms=TIMEDELTA_MS_MAX)
         self._declared = declared
         declared.inbox_cleaners.append(self._delete_expired_rows)
+        add_database(declared, self._database)
 
     @overload
     def is_new(self, db: AsyncTransaction, of: Context | BatchRecord | Job, /) -> Awaitable[bool]: ...

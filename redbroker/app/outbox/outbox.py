@@ -10,6 +10,7 @@ from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.jobs.function import FunctionSender
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.database import AsyncTransaction, Database
+from redbroker.app.outbox.database_probe import add_database
 from redbroker.app.outbox.event_checks import EventChecks
 from redbroker.app.outbox.events import Event, make_job_event, make_record_event
 from redbroker.app.outbox.marks import add_marks
@@ -67,6 +68,7 @@ class Outbox:
             return Relay(declared, self._database, poll_ms, lock_ms, self._usage, strict=strict)
 
         declared.relay = create_relay
+        add_database(declared, self._database)
         declared.unsent_jobs = UnsentJobs(declared.sender, self._database, self._usage)
 
     @overload

@@ -1,0 +1,92 @@
+"""The rule that tells an outage from the fault of one record or job. It has no clock, and does no I/O.
+
+A call has failed with an error that an outage can cause. Its work, a record or a job, is then a suspect: it runs again
+without using an attempt. Only a contradiction shows that the work itself is at fault:
+
+    the work fails ─► another call begins, and succeeds ─► the work runs again, and fails
+
+A dependency that comes back and goes away again causes one contradiction, too. So one is enough only if no second
+opinion is to be had: no other work is left to try, and none has begun to fail since that success.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass
+from typing import NamedTuple
+
+CONTRADICTIONS_MAX = 2
+"""With so many, a suspect is at fault, whatever other work does."""
+
+
+class Call(NamedTuple):
+    """When a call has begun, and when the newest of the calls began that had succeeded by then. Both are ticks."""
+
+    began: int = 0
+    newest_success: int = 0
+
+
+EARLY_CALL = Call()
+"""Stands for each call that has begun while there was no suspect. It proves nothing."""
+
+
+@dataclass(slots=True)
+class Suspect:
+    """Work that has failed. A success contradicts its next failure if that call has begun after the tick `since`."""
+
+    since: int
+    contradictions: int = 0
+
+
+class OutageRule:
+    """Judges the failed calls of one function. Call `forget` for all work that has failed, when it is done."""
+
+    def __init__(self) -> None:
+        self.suspects: dict[Hashable, Suspect] = {}
+        self._tick = 0  # orders the events
+        self._newest_success = 0
+
+    def begin_call(self) -> Call:
+        """Note that a call begins. Pass the result to `succeed` or `fail`."""
+        self._tick += 1
+        return Call(self._tick, self._newest_success)
+
+    def succeed(self, call: Call) -> None:
+        """Note that a call has done its work. One that has skipped it proves nothing, and must not be passed."""
+        self._newest_success = max(self._newest_success, call.began)
+
+    def fail(self, work: Hashable, call: Call, *, has_untried: bool, was_at_fault: bool = False) -> bool:
+        """Note a failure that an outage can cause, and return whether `work` is at fault, and so uses an attempt.
+
+        has_untried   whether other work waits that is no suspect, and can be tried before this one
+        was_at_fault  whether an earlier attempt of this work was at fault. That counts as one contradiction
+        """
+        self._tick += 1
+        suspect = self.suspects.get(work)
+        if suspect is None:
+            suspect = Suspect(since=self._tick, contradictions=int(was_at_fault))
+            self.suspects[work] = suspect
+        elif call.newest_success > suspect.since:
+            suspect.since = self._tick
+            suspect.contradictions += 1
+        if suspect.contradictions == 0:
+            return False
+        if suspect.contradictions < CONTRADICTIONS_MAX and (has_untried or self._has_new_suspect()):
+            return False
+        del self.suspects[work]
+        return True
+
+    def should_run_now(self, work: Hashable) -> bool:
+        """Return whether a call has succeeded since this work failed, so that the dependency seems to be there."""
+        suspect = self.suspects.get(work)
+        return suspect is not None and self._newest_success > suspect.since
+
+    def forget(self, work: Hashable) -> None:
+        """Drop what is known of work that is done, or is left to another process."""
+        self.suspects.pop(work, None)
+
+    def _has_new_suspect(self) -> bool:
+        """Return whether work that was never contradicted has failed, and no call has succeeded since."""
+        return any(
+            suspect.contradictions == 0 and suspect.since > self._newest_success for suspect in self.suspects.values()
+        )

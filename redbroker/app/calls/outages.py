@@ -1,0 +1,319 @@
+"""Lets the records of a subscription, or the jobs of a queue, wait while something that they need is away.
+
+    call = outages.begin_call(function)
+    it succeeds:  outages.note_success(function, call)
+    it fails:     if await outages.excuses(…): await outages.wait_for_turn(work), and begin again
+    in the end:   outages.forget(work)
+
+A database of the inbox or outbox has a probe of its own, and all work that needs it waits until that succeeds. For the
+errors in `Retry.outage_on`, the waiting work is the probe: one call of each function runs after each delay. In both
+cases, `OutageRule` finds the work that fails alone.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Hashable, Sequence
+from typing import TYPE_CHECKING, Any, Protocol
+
+from redbroker.app.calls.outage_rule import EARLY_CALL, Call, OutageRule
+from redbroker.base.background import cancel_and_wait
+from redbroker.base.error_text import format_error, format_error_location
+
+if TYPE_CHECKING:
+    from redbroker.app.retries import Retry
+    from redbroker.client.clock import Clock
+
+log = logging.getLogger(__name__)
+
+DELAYS_MS = (100, 200, 400, 800, 1_600, 3_200, 4_000)
+"""The delays before the probes of an outage. The last one is repeated."""
+REMINDER_S = 60.0
+REASON_LENGTH_MAX = 300
+
+
+class DatabaseProbe(Protocol):
+    """Finds out whether the databases of an app's inboxes and outbox can be reached."""
+
+    def is_connection_error(self, error: BaseException) -> bool: ...
+    def is_timeout(self, error: BaseException, *, uses_database: bool) -> bool: ...
+    async def is_reachable(self) -> bool: ...
+    async def close(self) -> None: ...
+
+
+class Dependency:
+    """The work that waits for one thing: for the database, or for whatever one function needs.
+
+    With a `probe`, that is called after each delay. Without one, the work that has waited longest gets a turn.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        clock: Clock,
+        on_change: Callable[[], object],
+        probe: Callable[[], Awaitable[bool]] | None = None,
+    ) -> None:
+        self._name = name
+        self._clock = clock
+        self._on_change = on_change
+        self._probe = probe
+        self.rule = OutageRule()
+        self.waiting: dict[Hashable, asyncio.Future[bool]] = {}
+        self.reason = ""
+        self.since_ms: int | None = None
+        """When the outage has begun, on the wall clock; None if there is none."""
+        self._since_s = 0.0
+        self._logged_s: float | None = None
+        self._probe_count = 0
+        self._due_ms = 0  # of the next probe, on the monotonic clock
+        self.timer: asyncio.Task[None] | None = None
+
+    @property
+    def seconds(self) -> float:
+        """For how long the outage has lasted."""
+        return self._clock.now_s() - self._since_s
+
+    @property
+    def is_probe_due(self) -> bool:
+        """Whether work waits, and the delay before the next probe has passed."""
+        return bool(self.waiting) and self._due_ms <= self._now_ms()
+
+    def note_cause(self, error: BaseException) -> None:
+        """Remember an error as the reason of the current or next outage."""
+        first_line = format_error(error).splitlines()[0]  # SQLAlchemy adds the statement and its arguments
+        self.reason = first_line[:REASON_LENGTH_MAX] + format_error_location(error)
+
+    def begin_outage(self) -> None:
+        """Begin an outage, unless there is one."""
+        if self.since_ms is None:
+            self.since_ms = self._clock.now_ms()
+            self._since_s = self._clock.now_s()
+            self._on_change()
+
+    def note_success(self, call: Call) -> None:
+        """End the outage, and let all work run that has failed before this call began."""
+        if not self.rule.suspects:
+            return
+        self.rule.succeed(call)
+        if not any(map(self.rule.should_run_now, self.rule.suspects)):
+            return
+        self._end("the outage has ended after %.1f s.")
+        for work in [work for work in self.waiting if self.rule.should_run_now(work)]:
+            self._wake(work, is_probe=False)
+
+    def forget(self, work: Hashable) -> None:
+        """Drop what is known of `work`. Without any suspect, nobody can tell whether the outage goes on."""
+        self.rule.forget(work)
+        if not self.rule.suspects:
+            self._end("nothing waits for the outage any more, after %.1f s.")
+
+    def log_outage(self) -> None:
+        """Log that the outage has begun, or every `REMINDER_S` that it goes on."""
+        now_s = self._clock.now_s()
+        if self.since_ms is None:
+            return
+        if self._logged_s is None:
+            log.warning("%s waits for the end of an outage, and uses no attempts: %s", self._name, self.reason)
+        elif now_s - self._logged_s >= REMINDER_S:
+            log.warning(
+                "%s still waits for the end of an outage, after %.0f s: %s", self._name, self.seconds, self.reason
+            )
+        else:
+            return
+        self._logged_s = now_s
+
+    async def wait_for_turn(self, work: Hashable) -> bool:
+        """Wait until `work` may run again. Return True if it runs as a probe, and False if the outage seems over."""
+        if self.rule.should_run_now(work):
+            return False
+        turn = self.waiting[work] = asyncio.get_running_loop().create_future()
+        if self.timer is None:
+            self._set_due_time()
+            self.timer = asyncio.create_task(self._probe_regularly())
+        try:
+            return await turn
+        finally:
+            self.waiting.pop(work, None)
+            if not self.waiting and self.timer is not None:
+                self.timer.cancel()
+                self.timer = None
+
+    async def _probe_regularly(self) -> None:
+        """Probe after each delay, until cancelled. This is the task `timer`."""
+        while True:
+            await self._clock.sleep(max(0, self._due_ms - self._now_ms()) / 1000)
+            self._probe_count += 1
+            if self._probe is not None:
+                call = self.rule.begin_call()
+                if await self._probe():
+                    self.note_success(call)
+                else:
+                    self.begin_outage()
+            elif self.waiting:
+                self._wake(next(iter(self.waiting)), is_probe=True)
+            if self._probe_count > 1:  # a single failure is not worth a line
+                self.log_outage()
+            self._set_due_time()
+
+    def _set_due_time(self) -> None:
+        self._due_ms = self._now_ms() + DELAYS_MS[min(self._probe_count, len(DELAYS_MS) - 1)]
+
+    def _now_ms(self) -> int:
+        return round(self._clock.now_s() * 1000)
+
+    def _wake(self, work: Hashable, *, is_probe: bool) -> None:
+        turn = self.waiting.pop(work)
+        if not turn.cancelled():
+            turn.set_result(is_probe)
+
+    def _end(self, message: str) -> None:
+        """End the outage, if there is one. If its beginning was logged, log `message` with its duration."""
+        self._probe_count = 0
+        if self.since_ms is None:
+            return
+        if self._logged_s is not None:
+            log.warning("%s: " + message, self._name, self.seconds)
+        self._logged_s = None
+        self.since_ms = None
+        self._on_change()
+
+
+class Outages:
+    """The outages of one subscription or queue. `name` begins its log lines, as in "Queue mails".
+
+    A `function` is any hashable that stands for one of the user's functions, and `work` one for a record or job.
+    """
+
+    def __init__(self, name: str, clock: Clock, database_probe: DatabaseProbe | None) -> None:
+        self._name = name
+        self._clock = clock
+        self._database_probe = database_probe
+        self._database = Dependency(name, clock, self._note_change, probe=self._is_database_reachable)
+        self._by_function: dict[Hashable, Dependency] = {}
+        self._dependency_of: dict[Hashable, Dependency] = {}  # for each suspect
+        self._was_waiting = False
+        self.count = 0
+        """How many outages have begun."""
+        self.on_change: Callable[[], object] = lambda: None
+        """Called when an outage begins or ends."""
+
+    def begin_call(self, function: Hashable) -> Call:
+        """Note that a call of a function begins. Pass the result to `note_success` or `excuses`."""
+        if not self._dependency_of or function not in self._by_function:
+            return EARLY_CALL
+        return self._by_function[function].rule.begin_call()
+
+    def note_success(self, function: Hashable, call: Call) -> None:
+        """Note that a call has done its work. Leave out those that an inbox has skipped, and call `forget` later."""
+        if call is not EARLY_CALL:
+            self._by_function[function].note_success(call)
+
+    async def excuses(
+        self,
+        function: Hashable,
+        work: Hashable,
+        call: Call,
+        error: BaseException,
+        retry: Retry,
+        *,
+        has_untried: Callable[[], bool] = lambda: False,
+        was_at_fault: bool = False,
+        uses_database: bool = False,
+    ) -> bool:
+        """Return True if an outage may have caused a failure: `work` then uses no attempt, and must `wait_for_turn`.
+
+        has_untried    returns whether other work of the function waits that is no suspect, and can be tried first
+        was_at_fault   whether an earlier attempt of this work has counted although `retry.outage_on` lists its error
+        uses_database  whether each call needs the database, so that a timeout is a reason to probe it
+        """
+        probe = self._database_probe
+        has_lost_connection = probe is not None and probe.is_connection_error(error)
+        has_timed_out = probe is not None and probe.is_timeout(error, uses_database=uses_database)
+        database = self._database
+        if has_lost_connection or has_timed_out:
+            database.note_cause(error)
+            is_away = database.since_ms is not None or not await self._is_database_reachable()
+            if is_away:
+                self._move(work, database)
+                database.rule.forget(work)  # the probe has cleared it of its earlier failures
+                database.rule.fail(work, EARLY_CALL, has_untried=True)
+                database.begin_outage()
+                database.log_outage()
+                return True
+        if retry._lists_as_outage(error):
+            if function not in self._by_function:
+                self._by_function[function] = Dependency(self._name, self._clock, self._note_change)
+            dependency = self._by_function[function]
+            self._move(work, dependency)
+            is_at_fault = dependency.rule.fail(work, call, has_untried=has_untried(), was_at_fault=was_at_fault)
+            if not is_at_fault:
+                dependency.note_cause(error)
+                dependency.begin_outage()
+                return True
+        elif has_lost_connection:  # a stale connection, a short outage, or work that breaks its connection
+            self._move(work, database)
+            if not database.rule.fail(work, database.rule.begin_call(), has_untried=True):
+                return True
+        self.forget(work)
+        return False
+
+    async def wait_for_turn(self, work: Hashable) -> bool:
+        """Wait until excused work may run again. Return True if it runs as a probe of an outage that goes on.
+
+        If such a probe fails, the caller should try other work of the function, because this one may be at fault.
+        """
+        return await self._dependency_of[work].wait_for_turn(work)
+
+    def is_suspect(self, work: Hashable) -> bool:
+        """Return whether a failure of `work` was excused, and it was not forgotten since."""
+        return work in self._dependency_of
+
+    def list_suspects(self) -> list[Any]:
+        """Return all work for which `is_suspect` is true."""
+        return list(self._dependency_of)
+
+    def forget(self, work: Hashable) -> None:
+        """Drop what is known of work that is done, or is left to another process."""
+        dependency = self._dependency_of.pop(work, None)
+        if dependency is not None:
+            dependency.forget(work)
+
+    def count_resting(self) -> int:
+        """Return how many calls of `wait_for_turn` cannot return before the clock moves or a call succeeds."""
+        return sum(len(dependency.waiting) for dependency in self._list_dependencies() if not dependency.is_probe_due)
+
+    def health(self) -> dict[str, Any] | None:
+        """Return `since_ms`, `seconds` and `reason` of the oldest outage; None if there is none."""
+        outages = [dependency for dependency in self._list_dependencies() if dependency.since_ms is not None]
+        if not outages:
+            return None
+        oldest = max(outages, key=lambda dependency: dependency.seconds)
+        return {"since_ms": oldest.since_ms, "seconds": round(oldest.seconds, 1), "reason": oldest.reason}
+
+    async def close(self) -> None:
+        """Stop probing. Call it when no work waits any more."""
+        await cancel_and_wait(*(dependency.timer for dependency in self._list_dependencies()))
+        if self._database_probe is not None:
+            await self._database_probe.close()
+
+    def _list_dependencies(self) -> Sequence[Dependency]:
+        return [self._database, *self._by_function.values()]
+
+    def _move(self, work: Hashable, dependency: Dependency) -> None:
+        """Note what `work` waits for. That can change from one call to the next."""
+        if self._dependency_of.get(work) is not dependency:
+            self.forget(work)
+            self._dependency_of[work] = dependency
+
+    async def _is_database_reachable(self) -> bool:
+        assert self._database_probe is not None
+        return await self._database_probe.is_reachable()
+
+    def _note_change(self) -> None:
+        is_waiting = self.health() is not None
+        if is_waiting and not self._was_waiting:
+            self.count += 1
+        self._was_waiting = is_waiting
+        self.on_change()
