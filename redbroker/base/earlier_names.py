@@ -74,7 +74,7 @@ MOVED: Mapping[str, str] = {
     "engine.metadata.security": "engine.cluster.security",
     "engine.metadata.topics": "engine.cluster.topics",
     "engine.metadata.workers": "engine.cluster.workers",
-    "operations.records.reader": "operations.reader",
+    "client.records.reader": "operations.reader",
     "settings.config": "config",
     "streams.outputs.delivery": "streams.delivery",
     "streams.tasks.inputs": "streams.inputs",

@@ -25,7 +25,7 @@ from redbroker.cli.shared import Format, FormatOption, StorageOption, print_note
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
-    from redbroker.operations.records.reader import Reader
+    from redbroker.client.records.reader import Reader
     from redbroker.operations.records.schema_values import SchemaValues
     from redbroker.wire.records import Record
 
@@ -127,7 +127,7 @@ def command(
     if schemas is not None:
         formatter, matches = add_schema_decoding(schemas, formatter, matches, output)
 
-    from redbroker.operations.records.reader import RETRY_S, Reader, wait_for_log_ends
+    from redbroker.client.records.reader import RETRY_S, Reader, wait_for_log_ends
 
     async def consume(cluster: Cluster) -> None:
         topic = await find_topic(cluster, name)

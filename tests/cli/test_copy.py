@@ -12,8 +12,8 @@ import pytest
 from redbroker.admin.over_redis import OverRedis
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli.copy import BatchWriter
+from redbroker.client.records.reader import Reader
 from redbroker.engine.log.log import Append
-from redbroker.operations.records.reader import Reader
 from redbroker.wire.records import Record, build_batch
 from tests.support.command import as_json, command, failure
 from tests.support.engines import engine_on

@@ -10,6 +10,7 @@ from starlette.routing import Route
 
 from redbroker.base.errors import UsageError, value_or_raise
 from redbroker.client.consumer.aborted import hide_aborted
+from redbroker.client.records.payload import Payload
 from redbroker.console.access import Permission
 from redbroker.console.context import get_console, get_user, is_from_console, load_topic
 from redbroker.console.pages.trace import build_key_trace_url
@@ -18,7 +19,6 @@ from redbroker.console.search.matching import EVERYTHING
 from redbroker.console.search.scanning import Scan
 from redbroker.console.values import display_bytes
 from redbroker.engine.log.log import Read
-from redbroker.operations.records.payload import Payload
 from redbroker.wire.compression import CODEC_NAMES
 from redbroker.wire.records import read_header
 

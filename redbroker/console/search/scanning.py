@@ -23,9 +23,9 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.consumer.aborted import hide_aborted
+from redbroker.client.records.payload import Payload
 from redbroker.engine.loads import limit_page_bytes
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.operations.records.payload import Payload
 from redbroker.wire.records import HEADER_BYTES, read_header
 
 if TYPE_CHECKING:

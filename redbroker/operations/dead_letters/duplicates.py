@@ -18,6 +18,7 @@ from redbroker.admin.reports.applications import load_application
 from redbroker.admin.streams import reset_application, resolve_starts
 from redbroker.base.retry_topics import RESUME_HEADERS
 from redbroker.base.units import format_count
+from redbroker.client.records.reader import Reader
 from redbroker.operations.dead_letters.letters import (
     DeadLetter,
     find_dead_letter_topics,
@@ -25,7 +26,6 @@ from redbroker.operations.dead_letters.letters import (
     read_dead_letters,
     resolve_span,
 )
-from redbroker.operations.records.reader import Reader
 
 if TYPE_CHECKING:
     from redbroker.admin.over_redis import OverRedis

@@ -15,13 +15,13 @@ from redbroker.app.retries import HEADER_PREFIX, History, parse_history
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.retry_topics import RESUME_HEADERS
 from redbroker.base.types import split_into_chunks
+from redbroker.client.records.reader import Reader
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.loads import limit_page_bytes
 from redbroker.engine.log.dead_letter_marks import DeadLetterState, Marks
 from redbroker.engine.log.offset_ranges import OffsetRanges
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA_PREFIX
 from redbroker.operations.records.nearest import read_nearest_record
-from redbroker.operations.records.reader import Reader
 from redbroker.wire.records import Record
 
 if TYPE_CHECKING:

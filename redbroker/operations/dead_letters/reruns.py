@@ -21,11 +21,11 @@ from redbroker.app.topics.own_topics import WORK_TOPIC_CONFIGS
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.base.types import format_record_position
 from redbroker.client.producer.producer import Producer
+from redbroker.client.records.reader import Reader
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.groups.renames import find_new_name
 from redbroker.engine.metadata.durability import MIN_INSYNC
 from redbroker.operations.dead_letters.letters import resolve_span
-from redbroker.operations.records.reader import Reader
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:

@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
-from uuid import uuid4
 
 import orjson
 
 from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
-from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.markers import Marker, PortMarker, RedisMarker
 from redbroker.admin.remote.producer import PortProducer
-from redbroker.base.backoff import Backoff
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.producer.producer import Producer
 from redbroker.engine.interface import require_redis
-from redbroker.engine.log.dead_letter_marks import store_marks
-from redbroker.engine.log.offset_ranges import LEASE_MS, take_resend_lease
 from redbroker.engine.metadata.configs import queue_of
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.jobs.origin import Origin
@@ -37,7 +32,6 @@ from redbroker.wire.records import Record, build_batch
 
 if TYPE_CHECKING:
     from redbroker.admin.caller import Caller
-    from redbroker.admin.cluster import Cluster
     from redbroker.admin.remote.through_port import ThroughPort
     from redbroker.client.connection import Connection
     from redbroker.engine.metadata.topic import Topic
@@ -48,54 +42,22 @@ UNIQUE_IS_TAKEN = "an unfinished job has the same unique text"
 DELIVERY_TIMEOUT_S = DELIVERY_TIMEOUT_MS / 1000
 
 
-class Sender(Protocol):
+class Sender(Marker, Protocol):
     """Sends the dead letters of one topic to their original topics, and stores which were sent."""
 
     @property
-    def cluster(self) -> Cluster: ...
-
-    @property
     def producer(self) -> Producer | PortProducer: ...
-
-    topic: Topic
-
-    async def lease(self, *, release: bool = False) -> int:
-        """Take or renew the lease that lets only one process resend this topic's dead letters, or `release` it.
-
-        Return 0 on success. If another process has the lease, return the milliseconds until it expires.
-        """
-
-    async def mark_resent(self, positions: Sequence[tuple[int, int]]) -> None:
-        """Store that the dead letters at these (partition, offset) were sent."""
-
-    async def mark_dismissed(self, positions: Sequence[tuple[int, int]]) -> None:
-        """Store that the dead letters at these (partition, offset) were dismissed."""
 
     async def send(self, dead_letter: DeadLetter) -> str:
         """Send a dead letter; a job keeps its unique string. Return why it was not sent, or an empty string."""
 
 
-class RedisSender:
+class RedisSender(RedisMarker):
     """A `Sender` with the SDK's producer."""
 
     def __init__(self, connection: Connection, topic: Topic, caller: Caller | None = None) -> None:
-        self._engine = require_redis(connection.engine)
-        self.topic = topic
-        self._lease_id = uuid4().hex
-        self.cluster = OverRedis(self._engine, caller)
+        super().__init__(require_redis(connection.engine), topic, caller)
         self.producer = Producer(connection, delivery_timeout_ms=DELIVERY_TIMEOUT_MS)
-
-    async def lease(self, *, release: bool = False) -> int:
-        """Take, renew or `release` the lease to resend. Return 0, or the milliseconds that another process has it."""
-        first_partition = self._engine.log.partitions.get(self.topic, 0)  # the topic's lease is stored there
-        duration_ms = 0 if release else LEASE_MS
-        return await take_resend_lease(self._engine.storage, first_partition, self._lease_id, duration_ms)
-
-    async def mark_resent(self, positions: Sequence[tuple[int, int]]) -> None:
-        await store_marks(self._engine.storage, self._engine.log, self.topic, positions, "resent")
-
-    async def mark_dismissed(self, positions: Sequence[tuple[int, int]]) -> None:
-        await store_marks(self._engine.storage, self._engine.log, self.topic, positions, "dismissed")
 
     async def send(self, dead_letter: DeadLetter) -> str:
         """Send a dead letter to its original topic. Return why it was not sent, or an empty string.
@@ -164,44 +126,12 @@ class RedisSender:
         return id_with_this_unique == job_id
 
 
-class PortSender:
+class PortSender(PortMarker):
     """A `Sender` with Kafka's requests. The worker writes the audit log in `mark_resent`."""
 
     def __init__(self, port: ThroughPort, topic: Topic) -> None:
-        self.cluster = port
-        self.topic = topic
-        self._lease_id = uuid4().hex
+        super().__init__(port, topic)
         self.producer = PortProducer(port, skip_rejected=True)
-
-    async def lease(self, *, release: bool = False) -> int:
-        """Take, renew or `release` the lease to resend. Return 0, or the milliseconds that another process has it."""
-        return await self._request_marking("mark_resent", release=release)
-
-    async def mark_resent(self, positions: Sequence[tuple[int, int]]) -> None:
-        """Store that the dead letters at these (partition, offset) were sent. `UsageError` if the lease was lost."""
-        structs = [{"partition": partition, "offset": offset} for partition, offset in positions]
-        other_lease_ms = await self._request_marking("mark_resent", letters=structs)
-        if other_lease_ms:
-            raise UsageError(
-                f"This command was away for too long, and another process resends dead letters of"
-                f" {self.topic.name} now."
-                f" It may send {len(positions)} of them twice."
-            )
-
-    async def mark_dismissed(self, positions: Sequence[tuple[int, int]]) -> None:
-        """Store that the dead letters at these (partition, offset) were dismissed.
-
-        Raises `UsageError` if the lease was lost, or if the worker is too old.
-        """
-        structs = [{"partition": partition, "offset": offset} for partition, offset in positions]
-        try:
-            other_lease_ms = await self._request_marking("mark_dismissed", letters=structs)
-        except KafkaError as error:
-            if error.code is not ErrorCode.UNSUPPORTED_VERSION:
-                raise
-            raise UsageError("this worker cannot dismiss dead letters; fix: update it, or use --storage") from None
-        if other_lease_ms:
-            raise UsageError(f"another process changes dead letters of {self.topic.name} now; fix: repeat this later")
 
     async def send(self, dead_letter: DeadLetter) -> str:
         """Send a dead letter to its original topic. Return why it was not sent, or an empty string.
@@ -253,20 +183,6 @@ class PortSender:
         # The worker returns the id of the job that now has the unique string: this one, or an earlier one.
         id_with_this_unique = orjson.loads(result.json)
         return "" if id_with_this_unique == job_id else UNIQUE_IS_TAKEN
-
-    async def _request_marking(self, api: str, **fields: Any) -> int:
-        """Send MarkResent or MarkDismissed, with retries. It also takes or renews the lease, or releases it.
-
-        Return 0, or if another process has the lease, the milliseconds until it expires.
-        """
-        connection = self.cluster.connection
-
-        async def ask() -> Any:
-            return raise_if_error(await connection.ask(api, topic=self.topic.name, holder=self._lease_id, **fields))
-
-        timeout_s = self.cluster.settings.storage_timeout_ms / 1_000
-        response = await Backoff(0.1, 1.0).retry(ask, within_s=timeout_s)
-        return int(response.wait_ms)
 
 
 def _find_queue(dead_letter: DeadLetter) -> str:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Literal
 
 from redbroker.base.errors import KafkaError
+from redbroker.client.records.payload import Payload
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.operations.records.payload import Payload
 from redbroker.wire.records import read_header
 
 if TYPE_CHECKING:

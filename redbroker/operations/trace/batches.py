@@ -6,7 +6,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.operations.records.payload import Payload
+from redbroker.client.records.payload import Payload
 from redbroker.wire.records import ATTRIBUTES_AT, CODEC_BITS, read_header
 
 if TYPE_CHECKING:

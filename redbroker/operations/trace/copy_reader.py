@@ -11,18 +11,18 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.resent_header import RESENT_HEADER
 from redbroker.base.types import split_into_chunks
+from redbroker.client.records.payload import Payload
+from redbroker.client.records.reader import Reader
 from redbroker.engine.loads import limit_page_bytes
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA_PREFIX
 from redbroker.operations.dead_letters.letters import TOPICS_AT_ONCE, find_dead_letter_topics
 from redbroker.operations.records.nearest import read_nearest_record
-from redbroker.operations.records.payload import Payload
-from redbroker.operations.records.reader import Reader
 from redbroker.operations.trace.copies import classify_record, find_corrected_original
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
+    from redbroker.client.records.reader import FetchedBatch
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.operations.records.reader import FetchedBatch
     from redbroker.operations.trace.copies import Copy, Original
     from redbroker.operations.trace.lines import RecordPosition
 

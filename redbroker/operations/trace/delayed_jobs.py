@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.admin.reports import catalog
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.client.records.reader import Reader
 from redbroker.engine.log.log import StoredBatch
 from redbroker.engine.metadata.configs import queue_of
 from redbroker.jobs.records import NO_OFFSET
-from redbroker.operations.records.reader import Reader
 from redbroker.operations.trace.batches import iter_candidates
 from redbroker.operations.trace.copies import classify_record
 from redbroker.operations.trace.query import Matcher

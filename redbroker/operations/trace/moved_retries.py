@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports.progress import select_retry_topics_of
+from redbroker.app.renaming.retry_mover import MOVED_HEADER
 from redbroker.operations.dead_letters.letters import load_marks
-from redbroker.operations.renaming.moving import MOVED_HEADER
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster

@@ -13,6 +13,7 @@ import pytest
 
 from redbroker import Admin, Connection, Producer, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
+from redbroker.client.records.reader import Reader
 from redbroker.console.pages.dead_letters import format_offsets, parse_offsets
 from redbroker.engine.log.log import Append
 from redbroker.operations.dead_letters.lease import BusyError
@@ -20,7 +21,6 @@ from redbroker.operations.dead_letters.letters import generalize_cause, read_rec
 from redbroker.operations.dead_letters.resending import Selection, resend
 from redbroker.operations.dead_letters.retries import find_waiting_retries
 from redbroker.operations.dead_letters.senders import RedisSender
-from redbroker.operations.records.reader import Reader
 from redbroker.security.acls import Operation, ResourceType
 from redbroker.wire.records import Record, build_batch
 from tests.console.text_browser import TextBrowser

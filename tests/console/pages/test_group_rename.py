@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 
 from redbroker import Connection, Producer
+from redbroker.app.renaming import retry_mover
 from redbroker.console.pages import group_rename
 from redbroker.engine.groups.offsets import Commit
-from redbroker.operations.renaming import moving
 from redbroker.security.acls import Operation, ResourceType
 from tests.console.text_browser import TextBrowser
 from tests.operations.renaming.test_moving import rename
@@ -35,7 +35,7 @@ async def load_offsets(group: str, connection: Connection) -> dict[str, int]:
 
 
 def test_a_group_is_renamed_in_steps_and_then_deleted(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(moving, "CHUNK_SIZE", 2)
+    monkeypatch.setattr(retry_mover, "CHUNK_SIZE", 2)
     monkeypatch.setattr(group_rename, "REQUEST_S", 0)
     site.run(fill)
     browser = TextBrowser(site, "/group?name=billing", {"Sec-Fetch-Site": "same-origin"})

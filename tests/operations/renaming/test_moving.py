@@ -17,11 +17,10 @@ import pytest
 from redbroker import Connection, Context, Producer, RedBroker, Retry
 from redbroker.admin.group_retries import delete_groups_with_retry_topics
 from redbroker.admin.over_redis import OverRedis
-from redbroker.base.errors import UsageError
+from redbroker.app.renaming import retry_mover
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.interface import require_redis
 from redbroker.operations.dead_letters.senders import RedisSender
-from redbroker.operations.renaming import moving
 from redbroker.operations.renaming.moving import rename_group
 from redbroker.operations.renaming.plan import plan_rename
 from tests.support.repetitions import seeds
@@ -107,7 +106,7 @@ async def rename(connection: Connection, old: str, new: str, **options: Any) -> 
 async def rename_despite_kills(url: str, old: str, new: str, random: Random) -> None:
     process = Process(random)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(moving, "CHUNK_SIZE", random.choice([1, 2, 1_000]))
+        patch.setattr(retry_mover, "CHUNK_SIZE", random.choice([1, 2, 1_000]))
         patch.setattr(OverRedis, "move_offsets", process.wrap(OverRedis.move_offsets))
         patch.setattr(Producer, "send", process.wrap(Producer.send))
         async with Connection(url) as connection:
@@ -170,14 +169,14 @@ async def test_two_renames_at_once_move_each_retry_once(valkey: Server) -> None:
         await store_retries(connection, ["eu.old"] * 3)
         renames = [rename(connection, "eu.old", "new") for _ in range(2)]
         outcomes = await asyncio.gather(*renames, return_exceptions=True)
-        assert {type(outcome) for outcome in outcomes} == {int, UsageError}
+        assert {type(outcome) for outcome in outcomes} == {int, retry_mover.MoveLaterError}
         target = connection.engine.topics.all()["orders.new.retry-1"]
         [bounds] = await connection.engine.log.bounds([(target, 0)])
         assert bounds.high_watermark == 3
 
 
 async def test_a_rename_without_time_moves_one_chunk(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(moving, "CHUNK_SIZE", 2)
+    monkeypatch.setattr(retry_mover, "CHUNK_SIZE", 2)
     async with Connection(valkey.url) as connection:
         await store_retries(connection, ["eu.old"] * 3)
         assert await rename(connection, "eu.old", "new", seconds_max=-1) == 2

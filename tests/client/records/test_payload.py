@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 
 from redbroker.base.errors import ErrorCode
+from redbroker.client.records.payload import Payload
 from redbroker.engine.log.log import StoredBatch
-from redbroker.operations.records.payload import Payload
 from redbroker.wire.records import Record, build_batch
 from tests.support.errors import raises_code
 

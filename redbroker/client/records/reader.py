@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.client.consumer.aborted import hide_aborted
+from redbroker.client.records.payload import Payload
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.operations.records.payload import Payload
 from redbroker.wire.records import Record, read_header
 
 if TYPE_CHECKING:

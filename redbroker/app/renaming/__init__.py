@@ -1,0 +1,1 @@
+"""Lets a group continue the work of another name: for `formerly=`, and for `redbroker group rename`."""
