@@ -175,12 +175,13 @@ class Cluster(Protocol):
         planned: Mapping[TopicPartition, int | None],
         *,
         share: bool,
+        metadata: Mapping[TopicPartition, str] = {},
     ) -> None:
         """Set offsets of a group without members. With `share`, it is a share group, and the change is not atomic.
 
         `planned` has the committed offsets that a person saw before confirming the change, or is empty to skip this
         check. `OverRedis` raises `MovedMeanwhileError` if another process has changed one of them since. Through the
-        Kafka port, and for share groups, `planned` is ignored.
+        Kafka port, and for share groups, `planned` is ignored. `metadata` is stored with the offsets.
         """
 
     async def store_rename(self, old: str, new: str) -> None:

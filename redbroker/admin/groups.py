@@ -11,6 +11,7 @@ from redbroker.admin.cluster import MovedMeanwhileError, RefusedError
 from redbroker.admin.lookups import find_topic, quote_name
 from redbroker.admin.positions import Place, PlaceError, Position, resolve_exact_offsets, resolve_position
 from redbroker.admin.reports import catalog
+from redbroker.admin.skipped import load_skipped_metadata
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, suggest_similar_name
 from redbroker.base.retry_topics import list_retry_stems
 from redbroker.base.types import TopicPartition
@@ -216,7 +217,7 @@ async def apply_plan(cluster: Cluster, name: str, plan: Collection[Move], *, rem
         # The new offset is accepted, too, so that this call can be repeated.
         if committed.get(partition) not in (old_offsets[partition], new_offset):
             raise MovedMeanwhileError(partition)
-    await cluster.move_offsets(name, new_offsets, planned=old_offsets, share=_is_share_group(report))
+    await _move_with_skipped(cluster, name, new_offsets, planned=old_offsets, report=report)
     await cluster.remove_delayed(new_offsets if remove_delayed else (), queue=name)
 
 
@@ -231,10 +232,23 @@ async def seek(
     await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
     offsets = await resolve_exact_offsets(cluster, positions)
     report = await cluster.load_report(catalog.GROUP_OFFSETS, name)
-    await cluster.move_offsets(name, offsets, planned={}, share=_is_share_group(report))
+    await _move_with_skipped(cluster, name, offsets, planned={}, report=report)
     emptied = [partition for partition, position in positions.items() if position == "end"]
     await cluster.remove_delayed(emptied, queue=name)
     return offsets
+
+
+async def _move_with_skipped(
+    cluster: Cluster,
+    name: str,
+    offsets: Mapping[TopicPartition, int],
+    planned: Mapping[TopicPartition, int | None],
+    report: GroupOffsets | None,
+) -> None:
+    """Set the offsets of a group, and keep what its commits say about skipped events."""
+    is_share_group = _is_share_group(report)
+    metadata = {} if report is None or is_share_group else await load_skipped_metadata(cluster, name)
+    await cluster.move_offsets(name, offsets, planned=planned, share=is_share_group, metadata=metadata)
 
 
 async def _require_movable(

@@ -289,6 +289,7 @@ class OverRedis(Cluster):
         planned: Mapping[TopicPartition, int | None],
         *,
         share: bool,
+        metadata: Mapping[TopicPartition, str] = {},
     ) -> None:
         """Set the offsets of a group without members, and write an audit line. With `share`, it is a share group.
 
@@ -303,7 +304,7 @@ class OverRedis(Cluster):
             for result in await self.move_share_offsets(name, share_offsets):
                 value_or_raise(result)
             return
-        commits = [Commit(topic, partition, offset) for (topic, partition), offset in offsets.items()]
+        commits = [Commit(*key, offset, metadata=metadata.get(key, "")) for key, offset in offsets.items()]
         expected_entries = await self._load_planned_entries(name, offsets, planned) if planned else None
         async with self.caller.audit_block("move offsets", group=name, **_describe_move(offsets)):
             if expected_entries is None:

@@ -189,6 +189,33 @@ def rerun(
     confirm_and_rerun(settings, name, topic, position, force=force, output=output, yes=yes, dry_run=dry_run)
 
 
+@app.command("resend-skipped")
+def resend_skipped(
+    name: Name,
+    types: Annotated[
+        list[str], typer.Option("--type", metavar="TYPE", help="Send the events of this type. Can be repeated.")
+    ] = [],  # noqa: B006
+    topics: Annotated[
+        list[str],
+        typer.Option("--topic", metavar="TOPIC", autocompletion=complete_topics, help="Only those of this topic."),
+    ] = [],  # noqa: B006
+    storage: StorageOption = None,
+    output: FormatOption = Format.TEXT,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Give a group the events that it has skipped because it had no handler. Deploy the handler first.
+
+    Without --type, it gets the events of all unexpected types: those for which the service had no class.
+    They arrive in their order, no other group sees them, and the group can keep running.
+    Repeating the command doubles nothing. Events that still have no handler stay skipped.
+    """
+    from redbroker.cli.resend_skipped import confirm_and_resend
+
+    settings = load_cluster_settings(storage)
+    confirm_and_resend(settings, name, types=types, topics=topics, output=output, yes=yes, dry_run=dry_run)
+
+
 @app.command()
 def rename(
     name: Name,

@@ -85,13 +85,16 @@ def _render_outcome(line: Line, outcome: Outcome, group_chars: int) -> Iterator[
     if outcome.due_ms is not None:
         facts.append(f"due {format_time(outcome.due_ms)}")
     facts += filter(None, (outcome.error, outcome.detail))
+    style = "yellow" if outcome.is_unexpected else STATE_STYLES.get(outcome.state, "")
     row = Text.assemble(
         f"{INDENT}{escape_controls(outcome.group):<{group_chars}}  ",
-        (f"{outcome.state:<{STATE_CHARS}}", STATE_STYLES.get(outcome.state, "")),
+        (f"{outcome.state:<{STATE_CHARS}}", style),
         "  " + escape_controls("; ".join(facts)),
     )
     row.rstrip()
     yield row
+    if outcome.resend_command:
+        yield Text(f"{2 * INDENT}once it has a handler: {escape_controls(outcome.resend_command)}")
     if outcome.state == "dead" and (letter := outcome.dead_letter):
         arguments = f"{shlex.quote(letter.topic)} {letter.partition}:{letter.offset}"
         yield Text(f"{2 * INDENT}see:    redbroker dlq show {arguments}")
@@ -196,6 +199,7 @@ def _build_outcome_fields(outcome: Outcome) -> dict[str, Any]:
         "error": outcome.error or None,
         "detail": outcome.detail or None,
         "repair_warning": outcome.repair_warning or None,
+        "resend_command": outcome.resend_command or None,
         "due_ms": outcome.due_ms,
         "retry": outcome.retry._asdict() if outcome.retry else None,
         "dead_letter": outcome.dead_letter._asdict() if outcome.dead_letter else None,

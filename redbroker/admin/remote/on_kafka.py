@@ -7,7 +7,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from redbroker.admin.remote.connection import RETRY_S
 from redbroker.admin.remote.through_engine import ThroughEngine
-from redbroker.admin.reports import catalog
+from redbroker.admin.reports import ReportRequest, catalog
+from redbroker.admin.reports.skipped import build_ledger_rows
 from redbroker.admin.topics import load_all_bounds
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -58,6 +59,8 @@ class OnKafka(ThroughEngine):
         result: object
         if report.name in (catalog.TOPIC_APPLICATIONS.name, catalog.TOPIC_WORK.name):
             result = []  # Kafka has no stream applications or queues of RedBroker
+        elif report.name == catalog.GROUP_SKIPPED.name:
+            result = build_ledger_rows(await self.engine.offsets.fetch(name), ReportRequest(name))
         elif report.name == catalog.GROUP_IS_APPLICATION.name:
             result = False
         elif report.name == catalog.GROUP_REQUIRE_EMPTY.name:

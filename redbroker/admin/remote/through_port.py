@@ -109,6 +109,7 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
         planned: Mapping[TopicPartition, int | None],
         *,
         share: bool,
+        metadata: Mapping[TopicPartition, str] = {},
     ) -> None:
         """Set offsets of a group without members. If the user may not read one of the topics, none is moved.
 
@@ -117,7 +118,7 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
         topics = {partition.topic: self._topics[partition.topic] for partition in offsets}
         for topic_name in topics:
             await self.require_readable(topic_name)
-        structs = [_build_offsets_struct(topic, offsets, share=share) for topic in topics.values()]
+        structs = [_build_offsets_struct(topic, offsets, metadata, share=share) for topic in topics.values()]
         if share:
             response = await self._change_group("alter_share_group_offsets", name, group_id=name, topics=structs)
             topic_results = raise_if_error(response).responses
@@ -145,14 +146,16 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
         return bool(raise_if_error(response).aborted)
 
 
-def _build_offsets_struct(topic: Topic, offsets: Mapping[TopicPartition, int], *, share: bool) -> dict[str, Any]:
+def _build_offsets_struct(
+    topic: Topic, offsets: Mapping[TopicPartition, int], metadata: Mapping[TopicPartition, str], *, share: bool
+) -> dict[str, Any]:
     """Return the offsets of one topic as a struct of OffsetCommit, or with `share`, of AlterShareGroupOffsets."""
-    offset_field = "start_offset" if share else "committed_offset"
-    partitions = [
-        {"partition_index": partition, offset_field: offset}
-        for (topic_name, partition), offset in offsets.items()
-        if topic_name == topic.name
-    ]
+    own_offsets = {key: offset for key, offset in offsets.items() if key[0] == topic.name}
     if share:
-        return {"topic_name": topic.name, "partitions": partitions}
-    return {"name": topic.name, "topic_id": topic.id, "partitions": partitions}
+        starts = [{"partition_index": key[1], "start_offset": offset} for key, offset in own_offsets.items()]
+        return {"topic_name": topic.name, "partitions": starts}
+    commits = [
+        {"partition_index": key[1], "committed_offset": offset, "committed_metadata": metadata.get(key, "")}
+        for key, offset in own_offsets.items()
+    ]
+    return {"name": topic.name, "topic_id": topic.id, "partitions": commits}

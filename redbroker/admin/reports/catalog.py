@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.progress import Progress
     from redbroker.admin.reports.queues import JobPage, QueueRow, QueueSnapshot
     from redbroker.admin.reports.reruns import RerunTopics
+    from redbroker.admin.reports.skipped import LedgerRow
     from redbroker.admin.reports.topics import BoundsErrorRow, BoundsRow, PartitionState, TopicConfigs, TopicReader
     from redbroker.admin.reports.transactions import AbortableTransaction, TransactionRow, TransactionSnapshot
     from redbroker.admin.reports.work import WorkRow
@@ -57,6 +58,8 @@ GROUP_REQUIRE_EMPTY: Report[None] = Report("group.require_empty")
 """Only a check: loading it raises NON_EMPTY_GROUP if the group has members."""
 GROUP_RERUN_TOPICS: Report[RerunTopics] = Report("group.rerun_topics")
 """The topics through which a record reaches only this group. It needs the option `topic`."""
+GROUP_SKIPPED: Report[list[LedgerRow]] = Report("group.skipped")
+"""The events for whose types the group had no handler."""
 GROUP_SNAPSHOT: Report[GroupSnapshot | None] = Report("group.snapshot")
 ALL_GROUPS_LAG: Report[list[LagRow]] = Report("groups.lag")
 ALL_GROUPS_PROGRESS: Report[Progress] = Report("groups.progress")

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict, T
 import orjson
 
 from redbroker.admin.reports.applications import get_application_store, load_application
+from redbroker.admin.reports.skipped import LedgerRow, build_ledger_rows
 from redbroker.admin.reports.stream_backlog import Backlog, load_backlog
 from redbroker.base.errors import UsageError
 from redbroker.base.retry_topics import list_retry_stems
@@ -81,6 +82,8 @@ class ProgressRow(TypedDict):
     is_dead_letter_topic_missing: bool
     records: list[ShareRecordRow]
     """The requested records, if it is a share group."""
+    ledgers: NotRequired[list[LedgerRow]]
+    """The events that a consumer group has skipped in the topic. Workers up to 0.9 do not send it."""
     internal_topics: NotRequired[list[str]]
     """Those of a stream application that the reader may see, if the request has the option `times`."""
     backlog: NotRequired[Backlog]
@@ -200,6 +203,7 @@ async def _load_consumer_rows(
     if read_topics.isdisjoint(topic.name for topic in topics):
         return []
     skipped_ends = await engine.renames.load_skipped_ends(name)
+    ledgers = build_ledger_rows(commits, request)
     rows: list[ProgressRow] = []
     for topic in topics:
         if topic.name not in read_topics:
@@ -225,6 +229,7 @@ async def _load_consumer_rows(
                 "dead_letter_topic": None,
                 "is_dead_letter_topic_missing": False,
                 "records": [],
+                "ledgers": [row for row in ledgers if row["topic"] == topic.name],
             }
         )
     return rows

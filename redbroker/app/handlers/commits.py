@@ -17,6 +17,8 @@ A batch is not counted, because any of its records may be the faulty one. "open 
 handler runs. The next member handles the records up to that one alone, and counts them. With `fast_recovery`, a backlog
 of single records is marked in the same way: see `record_marks.py`.
 
+The metadata ends with the events that the group has skipped, if there are any: see `skipped_events.py`.
+
 Each commit has a leader epoch. With it, the next member finds out whether a failover has truncated the log since.
 """
 
@@ -34,8 +36,11 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.types import OffsetAndMetadata
+from redbroker.engine.metadata.configs import METADATA_MIN
+from redbroker.machines.skipped_events import FEW_CHARACTERS_MAX, MARK
 
 if TYPE_CHECKING:
+    from redbroker.app.handlers.skipped_events import SkippedEvents
     from redbroker.app.sending.result_buffer import ResultBuffer
     from redbroker.client.consumer.consumer import Consumer
 
@@ -53,6 +58,7 @@ COUNTED_BATCHES = 100
 """Batches whose deliveries are counted, if they have more offsets. Many can be done between two regular commits."""
 DELIVERIES_MAX = 250
 """Deliveries in one commit: metadata may have 4,096 characters."""
+METADATA_MAX = 4_096
 DELIVERY_COMMIT_MS = 5_000
 """Timeout of a commit that counts a delivery. If it fails, the delivery is not counted."""
 
@@ -98,6 +104,7 @@ class SubscriptionCommits:
     batch                the most records in one call of the handler
     ahead_records        how far handlers can be ahead of the committed offset while a failed record waits in memory
     restart_positions    gets the first commit of each partition, for the case that Redis loses all its commits
+    skipped_events       supplies the end of the metadata
     """
 
     def __init__(
@@ -112,8 +119,10 @@ class SubscriptionCommits:
         batch: int = 1,
         ahead_records: int = 0,
         restart_positions: dict[TopicPartition, OffsetAndMetadata] | None = None,
+        skipped_events: SkippedEvents | None = None,
     ) -> None:
         self._consumer = consumer
+        self.skipped_events = skipped_events
         self._lost_commits = consumer.commits.watch_for_losses(has_transactions=buffer is not None)
         self._committable_offsets = committable_offsets
         self._redelivery_lock = redelivery_lock
@@ -146,8 +155,11 @@ class SubscriptionCommits:
         if self._counts_deliveries:
             with contextlib.suppress(KafkaError):  # revoked, or Redis is unreachable: count nothing
                 previous_member_died, deliveries = await self._load_deliveries(partition)
+        ledger = await self.skipped_events.load_ledger(partition, offset) if self.skipped_events else None
         if self.starting != partition:  # the partition was lost meanwhile, and may begin at another offset now
             return
+        if self.skipped_events and ledger:
+            self.skipped_events.begin(partition, ledger)
         last_suspect_offset = max(deliveries, default=NO_OFFSET)
         owned = OwnedPartition(offset, deliveries, count_below_offset=last_suspect_offset + 1)
         if previous_member_died:
@@ -354,7 +366,8 @@ class SubscriptionCommits:
             if position != NO_OFFSET:
                 has_died, deliveries = inherited.get(partition, (False, {}))
                 owned = OwnedPartition(position, deliveries, count_below_offset=0)
-                changes[partition] = position, owned.format_metadata(closing=not has_died)
+                metadata = owned.format_metadata(closing=not has_died)
+                changes[partition] = position, self._add_skipped(metadata, partition, position)
         for partition in self.partitions.keys() & assigned:
             owned = self.partitions[partition]
             done_offset = max(owned.offset, offsets.get(partition, 0))
@@ -362,9 +375,21 @@ class SubscriptionCommits:
             metadata = ""
             if self._counts_deliveries:
                 metadata = owned.format_metadata(closing=partition in closing)
+            metadata = self._add_skipped(metadata, partition, owned.offset)
             if owned.committed != (owned.offset, metadata):
                 changes[partition] = owned.offset, metadata
         return changes
+
+    def _add_skipped(self, metadata: str, partition: TopicPartition, offset: int) -> str:
+        """Return metadata with the events that were skipped before `offset`. The last deliveries make room for them."""
+        ledger = self.skipped_events.advance(partition, offset) if self.skipped_events else ""
+        if not ledger:
+            return metadata
+        length_max = METADATA_MIN if len(ledger) <= FEW_CHARACTERS_MAX else METADATA_MAX
+        words = metadata.split()
+        while len(words) > 2 and len(" ".join(words)) + 1 + len(ledger) > length_max:
+            del words[-2]  # the last word can be the mark of a batch
+        return " ".join([*words, ledger])
 
     async def _store(self, changes: Mapping[TopicPartition, tuple[int, str]], timeout_ms: float | None) -> None:
         """Commit an offset and its metadata for each partition, with the leader epoch of its position."""
@@ -382,6 +407,8 @@ class SubscriptionCommits:
         except KafkaError as error:
             if error.code is ErrorCode.FENCED_MEMBER_EPOCH:  # it does not say which partition has lost a commit
                 await self._lost_commits.check(self._consumer.assignment())
+            if error.code is ErrorCode.OFFSET_METADATA_TOO_LARGE and self.skipped_events:
+                self.skipped_events.shrink()
             raise
         for partition, commit in commits.items():
             self._restart_positions.setdefault(partition, commit)
@@ -400,6 +427,8 @@ class SubscriptionCommits:
             if self.starting == partition:
                 self.starting = None
             self._consumer.commits.forget_resets(partition)
+            if self.skipped_events:
+                self.skipped_events.forget(partition)
             if self._buffer is not None:
                 self._buffer.forget(partition)
 
@@ -439,7 +468,7 @@ def parse_metadata(committed: OffsetAndMetadata) -> tuple[bool, dict[int, int]]:
     The metadata looks like "open 3:1 7:2". A member removes "open" when it gives up the partition, so the word remains
     only if it died. "3:1" says that the record 3 after the committed offset was delivered once.
     """
-    words = committed.metadata.split(" ")
+    words = committed.metadata.partition(" " + MARK)[0].split(" ")
     died = words[0] == OPEN
     deliveries: dict[int, int] = {}
     delivery_words = words[1:] if died else words

@@ -21,7 +21,8 @@ E = TypeVar("E")
 class EventGroup:
     """A consumer group with a handler for each type of event in one topic. `topic.group(…)` returns it.
 
-    Events of a type without a handler are counted as `unhandled`, and committed. See docs/guides/events.md.
+    Events of a type without a handler are skipped. `redbroker group resend-skipped` gives them to a handler that is
+    added later. See docs/guides/events.md.
     """
 
     def __init__(self, types: EventTypes, before_handler: Callable[[EventGroup, Callable[..., Any]], None]) -> None:

@@ -12,8 +12,9 @@ With `keep_order`, there is no retry topic: `process` raises `RetryLater`, and t
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Callable
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 from redbroker.app.calls.chain import Chain
@@ -42,6 +43,7 @@ from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.errors import BrokenBatchError, DeserializationError
 from redbroker.client.tracing import record_error
 from redbroker.client.types import ConsumerRecord
+from redbroker.machines.skipped_events import format_resend_command
 
 log = logging.getLogger(get_earlier_logger_name(__name__))
 
@@ -222,28 +224,41 @@ class RecordProcessor:
         if event_type in self._handlers:
             return self._handlers[event_type], decoded
         self._counts.unhandled += 1
-        self._log_unhandled(event_type, record)
+        self._note_unhandled(event_type, record)
         return None
 
-    def _log_unhandled(self, event_type: Any, record: ConsumerRecord) -> None:
-        """Log that the group has no handler for a type of event: at once, and then as a reminder with their number.
+    def _note_unhandled(self, event_type: Any, record: ConsumerRecord) -> None:
+        """Count a skipped event for the commits, and log its type: at once, and then as a reminder with their number.
 
         `event_type` is a string if the record names a type that the topic does not declare. That is logged as a
         warning.
         """
-        is_undeclared = isinstance(event_type, str)
-        type_name = repr(event_type[:100]) if is_undeclared else format_type(event_type)
+        subscription = self._subscription
+        assert isinstance(subscription.handler, EventGroup)
+        types = subscription.handler._types
+        stored_name = types.read_stored_name(event_type, record)
+        is_retry = record.topic != subscription.topic.name
+        if not is_retry and self._commits.skipped_events:
+            self._commits.skipped_events.note(record, stored_name)
         if len(self._logged_types) < LOGGED_TYPES_MAX:
-            self._logged_types.add(type_name)
-        if type_name not in self._logged_types:  # records can name any number of types
+            self._logged_types.add(stored_name)
+        if stored_name not in self._logged_types:  # records can name any number of types
             return
+        is_undeclared = isinstance(event_type, str)
+        name = self._name(record)
+        if is_retry:  # only the records of the topic itself are in the commits
+            advice = f"give it this retry: redbroker group rerun {shlex.quote(subscription.group)} {name}"
+        else:
+            command = _format_command(subscription.group, stored_name, is_declared=not is_undeclared)
+            advice = f"give it the skipped events: {command}"
         self._reminders.add(
-            type_name,
-            logging.WARNING if is_undeclared else logging.INFO,
-            "Group %r has no handler for the type %s of %s. Such records are counted as unhandled.",
-            self._subscription.group,
-            type_name,
-            self._name(record),
+            (stored_name, is_retry),
+            logging.WARNING if is_undeclared or is_retry else logging.INFO,
+            "Group %r has no handler for the type %s of %s, and skips such events. Once it has one, %s",
+            subscription.group,
+            repr(event_type[:100]) if is_undeclared else format_type(event_type),
+            name,
+            advice,
         )
 
     async def _confirm_session(self) -> None:
@@ -341,6 +356,12 @@ class RecordProcessor:
         """Return the name of a record for log lines. In a retry topic, it is still that of the original record."""
         original = find_earlier_attempts(record, self._subscription.topic.name)
         return format_record_position(original.topic, original.partition, original.offset)
+
+
+@lru_cache(maxsize=1_000)
+def _format_command(group: str, type_name: str, *, is_declared: bool) -> str:
+    """Return the command that resends skipped events. It is cached, because a group may skip most of its records."""
+    return format_resend_command(group, [type_name] if is_declared else [])
 
 
 def _decode_with_type(subscription: Subscription, record: ConsumerRecord) -> tuple[Any, ConsumerRecord]:

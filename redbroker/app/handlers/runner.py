@@ -35,6 +35,7 @@ from redbroker.app.handlers.new_group import log_if_group_is_new
 from redbroker.app.handlers.ordered_executor import AHEAD_RECORDS_MAX, OrderedExecutor
 from redbroker.app.handlers.processor import RecordProcessor
 from redbroker.app.handlers.renamed_group import load_earlier_names
+from redbroker.app.handlers.skipped_events import SkippedEvents
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import History, parse_history
 from redbroker.app.sending.result_buffer import ResultBuffer
@@ -116,6 +117,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         batch_size = subscription.batch or 1
         keeps_order = subscription.options["retry"].keep_order
         self._orders_by_partition = subscription.options["parallel_by_key"] <= 1 and not keeps_order
+        self._skipped_events = SkippedEvents(self._connection.engine, self.consumer, subscription)
         self.commits = SubscriptionCommits(
             self.consumer,
             self._committable_offsets,
@@ -126,6 +128,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             batch=batch_size,
             ahead_records=AHEAD_RECORDS_MAX if keeps_order else 0,
             restart_positions=restart_positions,
+            skipped_events=self._skipped_events,
         )
         topic = subscription.topic.name
         self._chain = Chain(
@@ -496,6 +499,10 @@ class SubscriptionRunner(Runner, RebalanceListener):
         if partition not in self.commits.partitions:
             await self.commits.start(partition, record.offset)
             if partition in self._discarded_partitions:  # revoked meanwhile
+                return
+        if record.topic != self.subscription.topic.name:
+            record = await self._skipped_events.screen(record)
+            if partition in self._discarded_partitions:
                 return
         was_full = partition in self.executor.full_partitions
         self.executor.submit(partition, last_offset, key, record)

@@ -34,6 +34,7 @@ from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.errors import DeliveryError
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata, Sent
 from redbroker.engine.shares.delayed import ID_CHARACTERS
+from redbroker.machines.skipped_events import MARK
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.consumer import Consumer
@@ -327,7 +328,11 @@ class ResultBuffer:
         limited = dict(offsets)
         for partition, (stop_offset, _) in self._stops.items():
             commit = offsets.get(partition)
-            if commit is not None and commit.offset > stop_offset:
+            if commit is None or commit.offset <= stop_offset:
+                continue
+            if MARK in commit.metadata:  # its skipped events fit no other offset, so the last commit stays
+                del limited[partition]
+            else:
                 limited[partition] = OffsetAndMetadata(stop_offset, leader_epoch=commit.leader_epoch)
         return limited
 
@@ -364,6 +369,8 @@ class ResultBuffer:
         Delayed jobs are stored first, because they cannot be part of a transaction. Then records and offsets are
         committed together. Raises `KafkaError` if a partition was lost in between.
         """
+        if not offsets and self._stops:
+            return
         finished = self._list_finished(offsets)
         for _, _, results in finished:
             await results.store_jobs()

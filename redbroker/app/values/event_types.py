@@ -9,6 +9,7 @@ So the type is in the value, and stays with each copy: a retry, a dead letter, a
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Sequence
 from types import NoneType
 from typing import TYPE_CHECKING, Any
@@ -21,6 +22,7 @@ from redbroker.base.types import format_record_position
 from redbroker.client.errors import DeserializationError
 from redbroker.client.serializers import JSON, describe_error, make_serializer
 from redbroker.client.types import ConsumerRecord
+from redbroker.machines.skipped_events import BY_OFFSET, BY_SCHEMA, KEY_SEPARATOR, NO_VALUE, shorten_type_name
 from redbroker.wire.schema_ids import prepend_header_id
 
 if TYPE_CHECKING:
@@ -64,6 +66,35 @@ class EventTypes:
                 self._decode_json = make_serializer(self.members[0]).decode
         else:
             self._check_names(schema.definition._list_type_names())
+        self._members_by_stored_name = {
+            shorten_type_name(str(name)): member for name, member in self._members_by_name.items()
+        }
+        stored_names = list(self._members_by_stored_name.items())
+        name_counts = Counter(self._members_by_stored_name.values())
+        self._only_names = {member: name for name, member in stored_names if name_counts[member] == 1}
+
+    @property
+    def found_by(self) -> str:
+        """How a tool without the service's classes finds the type of a record. See `SkippedRange`."""
+        if self._has_deserializer:
+            return BY_OFFSET
+        return KEY_SEPARATOR.join(dict.fromkeys(self._tag_keys)) or BY_SCHEMA
+
+    def find_member(self, stored_name: str) -> Any:
+        """Return the member that a result of `read_stored_name` stands for, or None if the type is not declared."""
+        return NoneType if stored_name == NO_VALUE else self._members_by_stored_name.get(stored_name)
+
+    def read_stored_name(self, event_type: Any, record: ConsumerRecord) -> str:
+        """Return the name under which a skipped record is counted. `read` has returned `event_type` for it."""
+        if isinstance(event_type, str):
+            return shorten_type_name(event_type)
+        if event_type is NoneType:
+            return NO_VALUE
+        if event_type in self._only_names:
+            return self._only_names[event_type]
+        if self._has_deserializer:
+            return shorten_type_name(format_type(event_type))
+        return shorten_type_name(str(self._read_type_name(record)))  # the member has several tags
 
     def _check_names(self, record_names: Sequence[str] | None) -> None:
         """Raise TypeError unless each member is a class that shares its name with exactly one record of the schema.

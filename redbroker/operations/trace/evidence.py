@@ -23,6 +23,7 @@ from redbroker.admin.reports.progress import RECORDS_MAX, NamedRecord, select_re
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.jobs.records import GENERATED_ID, ID_HEADER
+from redbroker.machines.skipped_events import parse_ledger
 from redbroker.operations.dead_letters.letters import load_marks
 from redbroker.operations.dead_letters.retries import RETRY_TOPIC
 from redbroker.operations.trace.copies import find_corrected_original
@@ -32,6 +33,7 @@ from redbroker.operations.trace.lines import RecordPosition
 from redbroker.operations.trace.moved_retries import separate_moved_retries
 from redbroker.operations.trace.outcomes import GroupProgress
 from redbroker.operations.trace.renamed import merge_renamed_groups, rename_dead_letters
+from redbroker.operations.trace.skipped import mark_skipped
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -97,6 +99,7 @@ async def load_evidence(
         if original := find_corrected_original(copy):
             evidence.corrections[original] = copy
     evidence.copies = merge_renamed_groups(evidence.copies, evidence.progress, renames)
+    await mark_skipped(cluster.settings, evidence.copies, evidence.progress)
     await _load_named_groups(cluster, evidence)
     evidence.failed_results = await _select_open_letters(cluster, reader.failed_results)
     return evidence
@@ -225,6 +228,7 @@ class _Round:
         records = {(record["partition"], record["offset"]): record for record in row["records"]}
         progress.share_records = {**progress.share_records, **records}
         progress.skipped_ends = dict(row["skipped_ends"])
+        progress.ledgers = {stored["partition"]: parse_ledger(stored["ledger"]) for stored in row.get("ledgers", ())}
         progress.takes_reruns = row["takes_reruns"]
         if "internal_topics" in row:
             progress.is_internal = row["topic"] in row["internal_topics"]

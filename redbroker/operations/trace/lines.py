@@ -11,11 +11,22 @@ if TYPE_CHECKING:
     from redbroker.wire.records import Record
 
 State = Literal[
-    "done", "waiting", "running", "delayed", "retrying", "dead", "resent", "dismissed", "cancelled", "unknown"
+    "done",
+    "skipped",
+    "waiting",
+    "running",
+    "delayed",
+    "retrying",
+    "dead",
+    "resent",
+    "dismissed",
+    "cancelled",
+    "unknown",
 ]
 """What became of a record in one group.
 
     done       the group has passed the record, and no retry or open dead letter of it is stored
+    skipped    the group had no handler for its type, and has not got it since
     waiting    the group has not finished it. A consumer group may be handling it, because it only stores commits.
                In a stream application, it can also wait in an internal topic
     running    a member of a queue or share group has locked it
@@ -37,8 +48,8 @@ Repair = Literal["resend to group", "resend to all", "rerun"]
 """
 
 DONE_MEANING = (
-    "The group has passed the record, and no failure is stored. That is also so if it began later, skipped the record"
-    " or has no handler for it, or if the retry or dead letter was deleted."
+    "The group has passed the record, and no failure is stored. That is also so if it began later or was moved past the"
+    " record, or if the retry or dead letter was deleted."
 )
 
 
@@ -81,6 +92,10 @@ class Outcome:
     """Whether `repair` sends only the failed part of the record, to an internal topic that no other group reads."""
     is_handled: bool = False
     """Whether the group has handled the record since its open dead letter. Then offer to dismiss, and no `repair`."""
+    resend_command: str = ""
+    """The command that gives a skipped record to its group, once that has a handler."""
+    is_unexpected: bool = False
+    """Whether the record was skipped because the service did not know its type."""
 
 
 @dataclass(frozen=True, slots=True)

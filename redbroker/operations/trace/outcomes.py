@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.progress import ShareRecordRow
     from redbroker.admin.reports.stream_backlog import Backlog
     from redbroker.engine.log.dead_letter_marks import DeadLetterState
+    from redbroker.machines.skipped_events import Ledger
     from redbroker.operations.trace.copies import Copy, Original
     from redbroker.operations.trace.lines import RecordPosition, Repair
 
@@ -68,6 +69,10 @@ class GroupProgress:
     """By partition and offset."""
     skipped_ends: Mapping[int, int] = field(default_factory=dict)
     """By partition, the offset at which it began because of a rename that has ended."""
+    ledgers: Mapping[int, Ledger] = field(default_factory=dict)
+    """By partition, the ranges of events for which it had no handler."""
+    skipped: dict[RecordPosition, Outcome] = field(default_factory=dict)
+    """The outcome of each known record that is or may be in `ledgers`."""
     takes_reruns: bool = False
     is_internal: bool = False
     """Whether the group is a stream application, and the topic is one of its internal topics."""
@@ -129,7 +134,9 @@ def decide_outcome(
         if outcome.state == "dead" and not outcome.is_handled:
             outcome = replace(outcome, repair_warning=_explain_repair(progress, letter))
     has_original = any(copy.kind == "original" for copy in deliveries)
-    return replace(outcome, can_rerun=progress.takes_reruns and has_original and not unfinished)
+    return replace(
+        outcome, can_rerun=progress.takes_reruns and has_original and not unfinished and outcome.state != "skipped"
+    )
 
 
 def decide_without_progress(
@@ -300,6 +307,9 @@ def _describe_closed(
 
 def _describe_finished(progress: GroupProgress, deliveries: Sequence[Copy]) -> Outcome:
     """Return the outcome of a record whose copies are all finished, and whose last one has left no dead letter."""
+    for copy in deliveries:
+        if copy.position in progress.skipped:
+            return progress.skipped[copy.position]
     if progress.kind == "consumer" or not deliveries:
         return Outcome(progress.group, "done")
     _, partition, offset = deliveries[-1].position

@@ -1,0 +1,302 @@
+"""Which events a group has skipped because it had no handler for their type, and which of them it has got since.
+
+Both are stored in the metadata of the group's commits. So they change together with the offsets, and only the owner of
+a partition changes them. There is no I/O here.
+
+    orders:0                  ranges: all records of one type between two offsets were skipped
+    orders.billing.retry-0:0  cursors: up to which offset the group has got the events of a range
+
+`redbroker group resend-skipped` appends copies of the events to the second topic. Each has a `Ticket`, which says where
+the cursor must stand. A member takes a copy only if it is the next one of its range, and if there is a handler for it.
+Otherwise the cursor stays. So copies can be sent any number of times: no event is handled twice, left out or overtaken.
+"""
+
+from __future__ import annotations
+
+import json
+import shlex
+import zlib
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple, Protocol
+
+from redbroker.base.types import TopicPartition
+
+MARK = "skipped="
+"""Begins the last part of the metadata. JSON follows."""
+TICKET_HEADER = "redbroker-skipped"
+NO_VALUE = "(no value)"
+"""The name of the type of a tombstone."""
+BY_SCHEMA = "(schema)"
+"""For `SkippedRange.found_by`: the type is the name of an Avro record or of a Protobuf message."""
+BY_OFFSET = ""
+"""For `SkippedRange.found_by`: only the service knows the type of a record, so the range has no other records."""
+KEY_SEPARATOR = "|"
+NAME_CHARACTERS_MAX = 64
+CHARACTERS_MAX = 3_600
+"""For the ranges of one partition. By default, metadata may have 4,096 characters, and it also counts deliveries."""
+FEW_CHARACTERS_MAX = 1_700
+"""For the cursors of one partition, and for ranges in a cluster that allows only the minimum of 2,048 characters."""
+GROWTH_CHARACTERS = 16
+"""Are reserved in each range for further digits of its numbers."""
+DECLARED_SHARE = 0.8
+"""Declared types may use this part of the room. The rest is kept for unexpected ones."""
+
+
+def shorten_type_name(name: str) -> str:
+    """Return the name under which a type is stored: a long one ends with a checksum. Senders choose these names."""
+    if len(name) <= NAME_CHARACTERS_MAX and name.isprintable():
+        return name
+    checksum = zlib.crc32(name.encode(errors="surrogatepass"))
+    beginning = "".join(filter(str.isprintable, name[: NAME_CHARACTERS_MAX - 9]))
+    return f"{beginning}~{checksum:08x}"
+
+
+def format_resend_command(group: str, declared_types: Iterable[str] = ()) -> str:
+    """Return the command that gives a group its unexpected events, or those of these types, for pasting in a shell."""
+    options = [f"--type={name}" for name in declared_types]
+    arguments = [*options, "--", group] if group.startswith("-") else [group, *options]
+    return shlex.join(["redbroker", "group", "resend-skipped", *arguments])
+
+
+class Cursor(NamedTuple):
+    """The group has got the events of a range before `offset`. These are `resent_count` events."""
+
+    offset: int
+    resent_count: int
+
+
+class Ticket(NamedTuple):
+    """The header of a copy. It can be taken while the cursor of its range is between `start` and its own `offset`."""
+
+    range_id: str
+    start: int
+    offset: int
+    end: int
+    """Where the cursor stands afterwards."""
+
+    def encode(self) -> bytes:
+        return "/".join(map(str, self)).encode()
+
+    def advance(self, cursor: Cursor) -> Cursor | None:
+        """Return the cursor after this copy, or None if it is a duplicate, or if an earlier event is missing."""
+        if self.start <= cursor.offset <= self.offset < self.end:
+            return Cursor(self.end, cursor.resent_count + 1)
+        return None
+
+
+def read_ticket(headers: Iterable[tuple[str, bytes | None]]) -> Ticket | None:
+    """Return the ticket in the headers of a record, or None if they have no valid one."""
+    value = bytes(dict(headers).get(TICKET_HEADER) or b"")
+    range_id, *numbers = value.split(b"/")
+    if len(numbers) != 3 or not all(number.isdigit() and len(number) < 19 for number in numbers):
+        return None
+    return Ticket(range_id.decode(errors="replace"), *map(int, numbers))
+
+
+@dataclass(slots=True)
+class SkippedRange:
+    """All records of one type from the offset `start` to `end` (exclusive) were skipped."""
+
+    id: str
+    type: str
+    found_by: str
+    """How a tool finds the type of a record: the names of a field of JSON, `BY_SCHEMA` or `BY_OFFSET`."""
+    start: int
+    end: int
+    skipped_count: int
+    resent_count: int = 0
+    """So many of `skipped_count` lie before `start`, because the group has got them since."""
+    is_declared: bool = False
+    is_closed: bool = False
+    """Whether a member with a handler for the type has had the partition since. Then the range must not grow."""
+
+    @property
+    def cursor(self) -> Cursor:
+        return Cursor(self.start, self.resent_count)
+
+    @property
+    def count(self) -> int:
+        """The number of events that the group has not got. After a seek into the range, there can be fewer."""
+        return min(self.skipped_count - self.resent_count, self.end - self.start)
+
+    def extend(self, offset: int) -> bool:
+        """Count a further event of this type, and return True. Return False if the event needs a new range."""
+        if offset < self.end:  # it was counted before a seek
+            return True
+        if self.is_closed or (self.found_by == BY_OFFSET and offset > self.end):
+            return False
+        self.end = offset + 1
+        self.skipped_count += 1
+        return True
+
+    def to_row(self) -> list[str | int]:
+        flags = int(self.is_declared) + 2 * int(self.is_closed)
+        return [self.id, self.type, self.found_by, self.start, self.end, self.skipped_count, self.resent_count, flags]
+
+
+class Overflow(NamedTuple):
+    """Counts the skipped events for whose type there was no room. They lie from `start` to `end` (exclusive)."""
+
+    start: int
+    end: int
+    skipped_count: int
+    is_declared: bool
+    """Whether all their types were declared."""
+
+
+@dataclass(slots=True)
+class Ledger:
+    """What the commit of one partition says about skipped events."""
+
+    ranges: list[SkippedRange] = field(default_factory=list)
+    overflow: Overflow | None = None
+    cursors: dict[str, Cursor] = field(default_factory=dict)
+    """By the id of a range. Only the partitions with the copies have cursors."""
+    _measured_characters: int = field(default=0, compare=False)
+
+    def encode(self) -> str:
+        """Return the end of the metadata, or an empty string if there is nothing to store."""
+        if not (self.ranges or self.overflow or self.cursors):
+            return ""
+        return MARK + _to_json([[skipped.to_row() for skipped in self.ranges], self.overflow, self.cursors])
+
+    @property
+    def reserved_characters(self) -> int:
+        """The length to which `encode` can grow without a further range."""
+        return len(self.encode()) + GROWTH_CHARACTERS * len(self.ranges)
+
+    def take_over(self, offset: int, has_handler: Callable[[str], bool], is_declared: Callable[[str], bool]) -> None:
+        """Prepare for a member that reads on at `offset`. After a seek, that can be before the end of a range."""
+        self.ranges = [skipped for skipped in self.ranges if skipped.start < offset]
+        for skipped in self.ranges:
+            if has_handler(skipped.type):
+                skipped.end = min(skipped.end, offset)
+                skipped.is_closed = True
+            elif is_declared(skipped.type):
+                skipped.is_declared = True
+        if self.overflow and self.overflow.start >= offset:
+            self.overflow = None
+
+    def extend(self, type_name: str, found_by: str, offset: int) -> bool:
+        """Count an event in the last range of its type, and return True. Return False if it needs a new range."""
+        for skipped in reversed(self.ranges):
+            if skipped.type == type_name and skipped.found_by == found_by:
+                return skipped.extend(offset)
+        return False
+
+    def add(self, event: SkippedRange, characters_max: int) -> None:
+        """Add a range with one event. If there is no room for it, only count the event."""
+        room = characters_max * DECLARED_SHARE if event.is_declared else characters_max
+        # The first check saves measuring for each event of a type that has no room.
+        is_full = self.overflow is not None and self._measured_characters > room
+        if not is_full:
+            self._measured_characters = self.reserved_characters + len(_to_json(event.to_row())) + GROWTH_CHARACTERS
+        if self._measured_characters <= room:
+            self.ranges.append(event)
+        elif self.overflow is None or event.start >= self.overflow.end:  # else it was counted before a seek
+            self._add_overflow(event)
+
+    def _add_overflow(self, events: SkippedRange) -> None:
+        """Count the events of a range without their type."""
+        earlier = self.overflow or Overflow(events.start, events.end, skipped_count=0, is_declared=True)
+        self.overflow = Overflow(
+            start=min(earlier.start, events.start),
+            end=max(earlier.end, events.end),
+            skipped_count=earlier.skipped_count + events.count,
+            is_declared=earlier.is_declared and events.is_declared,
+        )
+
+    def shrink(self, characters_max: int) -> None:
+        """Give up ranges until the rest fit: first those of declared types, and of these the newest."""
+        while self.ranges and self.reserved_characters > characters_max:
+            least_needed = max(self.ranges, key=lambda skipped: (skipped.is_declared, skipped.start))
+            self.ranges.remove(least_needed)
+            self._add_overflow(least_needed)
+
+    def remove_resent(self, cursors: Mapping[str, Cursor]) -> None:
+        """Move the start of each range to its cursor, and remove the ranges that are empty then."""
+        for skipped in self.ranges:
+            skipped.start, skipped.resent_count = max(skipped.cursor, cursors.get(skipped.id, skipped.cursor))
+        self.ranges = [skipped for skipped in self.ranges if skipped.start < skipped.end]
+
+    def remove_deleted(self, log_start_offset: int) -> None:
+        """Remove the ranges of which retention has deleted all records."""
+        self.ranges = [skipped for skipped in self.ranges if skipped.end > log_start_offset]
+        if self.overflow and self.overflow.end <= log_start_offset:
+            self.overflow = None
+
+    def list_passed(self, committed_offset: int) -> list[SkippedRange]:
+        """Return the parts of the ranges before the group's offset. The group reads the rest again, after a seek."""
+        return [
+            replace(skipped, end=min(skipped.end, committed_offset))
+            for skipped in self.ranges
+            if skipped.start < committed_offset
+        ]
+
+
+def parse_ledger(metadata: str) -> Ledger:
+    """Return the ledger in the metadata of a commit. It is empty for the metadata of other clients."""
+    _, _, stored = metadata.partition(MARK)
+    if not stored:
+        return Ledger()
+    try:
+        rows, overflow_row, cursor_rows, *_ = json.loads(stored)
+        overflow = None
+        if overflow_row:
+            start, end, count, is_declared = map(int, overflow_row[:4])
+            overflow = Overflow(start, end, count, bool(is_declared))
+        cursors = {range_id: Cursor(int(row[0]), int(row[1])) for range_id, row in cursor_rows.items()}
+        return Ledger([_parse_range(row) for row in rows], overflow, cursors)
+    except (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError):
+        return Ledger()
+
+
+def _parse_range(row: list[str | int]) -> SkippedRange:
+    range_id, type_name, found_by = map(str, row[:3])
+    start, end, skipped_count, resent_count, flags = map(int, row[3:8])
+    return SkippedRange(
+        id=range_id,
+        type=shorten_type_name(type_name),
+        found_by=found_by,
+        start=start,
+        end=end,
+        skipped_count=skipped_count,
+        resent_count=resent_count,
+        is_declared=bool(flags & 1),
+        is_closed=bool(flags & 2),
+    )
+
+
+def _to_json(value: object) -> str:
+    """Return compact JSON. It has only ASCII, so each broker counts the same length."""
+    return json.dumps(value, separators=(",", ":"))
+
+
+class HasMetadata(Protocol):
+    """A committed offset."""
+
+    @property
+    def metadata(self) -> str: ...
+
+
+def read_ledgers(commits: Mapping[TopicPartition, HasMetadata]) -> dict[TopicPartition, Ledger]:
+    """Return what a group has skipped and not got since, by partition, from all its commits. They have no cursors.
+
+    Whoever gives the offsets to another group, or moves them, commits `ledger.encode()` as their metadata.
+    """
+    ledgers = {partition: parse_ledger(commit.metadata) for partition, commit in commits.items()}
+    cursors = collect_cursors(ledgers.values())
+    for ledger in ledgers.values():
+        ledger.remove_resent(cursors)
+        ledger.cursors = {}
+    return {partition: ledger for partition, ledger in ledgers.items() if ledger.ranges or ledger.overflow}
+
+
+def collect_cursors(ledgers: Iterable[Ledger]) -> dict[str, Cursor]:
+    """Return the furthest cursor of each range."""
+    cursors: dict[str, Cursor] = {}
+    for ledger in ledgers:
+        for range_id, cursor in ledger.cursors.items():
+            cursors[range_id] = max(cursor, cursors.get(range_id, cursor))
+    return cursors

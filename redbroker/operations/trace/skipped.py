@@ -1,0 +1,55 @@
+"""Finds out which of the records of a trace a group has skipped, because it had no handler for their type."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from redbroker.machines.skipped_events import format_resend_command
+from redbroker.operations.skipped.record_types import RecordTypes, UnknownTypeError
+from redbroker.operations.trace.lines import Outcome
+
+if TYPE_CHECKING:
+    from redbroker.operations.trace.copies import Copy
+    from redbroker.operations.trace.outcomes import GroupProgress
+    from redbroker.settings.config import Settings
+
+MAYBE_SKIPPED = "The group may have skipped it: near this record, it has skipped more types than it can store."
+
+
+async def mark_skipped(
+    settings: Settings, copies: Iterable[Copy], progress: Mapping[str, Mapping[str, GroupProgress]]
+) -> None:
+    """Fill in `skipped` of each group. `progress` is by topic and group."""
+    record_types = RecordTypes(settings)
+    for copy in copies:
+        for group in progress.get(copy.position.topic, {}).values():
+            if outcome := await _describe_skip(record_types, group, copy):
+                group.skipped[copy.position] = outcome
+
+
+async def _describe_skip(record_types: RecordTypes, progress: GroupProgress, copy: Copy) -> Outcome | None:
+    """Return the outcome of a record that a group has or may have skipped, or else None."""
+    ledger = progress.ledgers.get(copy.position.partition)
+    if ledger is None:
+        return None
+    try:
+        skipped = await record_types.find_range(ledger.ranges, copy.record)
+    except UnknownTypeError as error:
+        return Outcome(progress.group, "unknown", detail=f"The group has skipped events near this record. {error}")
+    if skipped is not None:
+        detail = f"The service did not know the type {skipped.type!r}."
+        if skipped.is_declared:
+            detail = f"The group had no handler for the type {skipped.type!r}."
+        command = format_resend_command(progress.group, [skipped.type] if skipped.is_declared else [])
+        return Outcome(
+            progress.group,
+            "skipped",
+            detail=detail,
+            resend_command=command,
+            is_unexpected=not skipped.is_declared,
+        )
+    overflow = ledger.overflow
+    if overflow and overflow.start <= copy.position.offset < overflow.end:
+        return Outcome(progress.group, "done" if overflow.is_declared else "unknown", detail=MAYBE_SKIPPED)
+    return None
