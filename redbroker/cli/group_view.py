@@ -10,6 +10,7 @@ from redbroker.admin.groups import load_snapshot
 from redbroker.admin.reports.groups import BACKLOG_KEYS, GroupSnapshot, MemberRow
 from redbroker.admin.reports.outages import describe_outage
 from redbroker.admin.services import list_processes
+from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
 from redbroker.cli.output import build_table, select_columns, watch
 from redbroker.cli.shared import Format
@@ -19,6 +20,7 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.reports.skipped import SkippedRow
 
 
 CHANGES_SHOWN = 8
@@ -51,6 +53,7 @@ def render(group: GroupSnapshot, history: Sequence[str] = ()) -> RenderableType:
 
     outages = map(describe_outage, group.get("outages", []))
     lines: list[RenderableType] = [format_headline(group), *outages, *render_details(group)]
+    lines += _render_skipped(group.get("skipped", []))
     if history:
         lines += ["", *history]
     return Lines(*lines)
@@ -80,6 +83,30 @@ def render_details(group: GroupSnapshot) -> list[RenderableType]:
         elif not member["partitions"]:
             lines.append(f"idle  {member['member']}  {member['host']}")
     return lines + _format_processes(group["members"])
+
+
+def _render_skipped(rows: Sequence[SkippedRow]) -> list[RenderableType]:
+    """Return a table of the events that a group has skipped, and the commands that give them to it."""
+    from rich.segment import Segment, Segments
+
+    if not rows:
+        return []
+    table_rows = [
+        {
+            "topic": row["topic"],
+            "skipped type": "(further types)" if row["type"] is None else row["type"],
+            "events": row["count"],
+            "deleted": row["deleted"],
+            "why": "no handler" if row["declared"] else "unexpected type",
+        }
+        for row in rows
+    ]
+    lines: list[RenderableType] = ["", build_table(table_rows)]
+    if commands := dict.fromkeys(row["command"] for row in rows if row["command"]):
+        lines.append("once the group has a handler, this gives it the skipped events:")
+        for command in commands:  # as segments, so that a narrow terminal adds no line break to a command
+            lines.append(Segments([Segment(f"  {escape_controls(command)}")], new_lines=True))  # noqa: PERF401
+    return lines
 
 
 def _format_processes(members: Sequence[MemberRow]) -> list[str]:

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict, TypeGuard
 from redbroker.admin.reports.applications import get_application_store
 from redbroker.admin.reports.lag import drop_hidden_topics
 from redbroker.admin.reports.outages import OutageRow, load_outage_rows
+from redbroker.admin.reports.skipped import SkippedRow, count_skipped
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.engine.groups.group_types import find_partition_owners
 from redbroker.engine.groups.maintenance import require_empty
@@ -102,6 +103,8 @@ class GroupSnapshot(TypedDict):
     lag_s: float
     problem: NotRequired[str | None]
     """Why a streams group gets no tasks; None for other groups. Workers before 0.6 do not send it."""
+    skipped: NotRequired[list[SkippedRow]]
+    """The events for whose types the group had no handler. Workers up to 0.9 do not send it."""
     outages: NotRequired[list[OutageRow]]
     """What its members wait for now. Workers up to 0.9 do not send it."""
     partitions: list[GroupPartitionRow]
@@ -172,6 +175,7 @@ async def load_snapshot(engine: Engine, request: ReportRequest) -> GroupSnapshot
         "lag": sum(row["lag"] for row in partition_rows),
         "lag_s": max((row["lag_s"] for row in partition_rows), default=0.0),
         "problem": _describe_streams_problem(engine, group, request),
+        "skipped": [] if isinstance(group, ShareGroup) else await count_skipped(engine, request),
         "outages": await load_outage_rows(engine, request.name, group),
         "partitions": partition_rows,
         "members": member_rows,

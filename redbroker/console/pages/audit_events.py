@@ -62,6 +62,7 @@ SENTENCES_BY_CHANGE = {
     "resend dead letters": ["resent dead letters of the topic {topic}"],
     "dismiss dead letters": ["dismissed dead letters of the topic {topic}"],
     "rerun record": ["ran a record of the topic {topic} again for the group {group}"],
+    "resend skipped events": ["sent skipped events to the group {group}"],
     "cancel job": ["cancelled a job of the queue {queue}"],
     "run job": ["started a job of the queue {queue} early"],
     "pause queue": ["paused the queue {queue}"],

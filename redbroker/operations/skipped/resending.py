@@ -17,14 +17,14 @@ from redbroker.admin.groups import load_offsets
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.reports import catalog
 from redbroker.admin.topics import load_all_bounds
+from redbroker.app.renaming.retry_plan import load_unread_span
 from redbroker.app.retries import build_rerun_headers, parse_origin
 from redbroker.base.errors import UsageError
 from redbroker.base.types import TopicPartition, split_into_chunks
+from redbroker.client.records.reader import Reader
 from redbroker.client.types import ConsumerRecord
 from redbroker.machines.skipped_events import TICKET_HEADER, Ticket, format_resend_command, parse_ledger, read_ticket
 from redbroker.operations.dead_letters.reruns import Route, create_rerun_topic, find_route
-from redbroker.operations.records.reader import Reader
-from redbroker.operations.renaming.plan import load_unread_span
 from redbroker.operations.skipped.record_types import RecordTypes
 
 if TYPE_CHECKING:

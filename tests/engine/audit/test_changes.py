@@ -43,6 +43,7 @@ IN_OTHER_TESTS = {
     "acl add", "acl remove", "quota remove", "quota set", "user create", "user delete",  # tests/broker/test_audit.py
     "dlq dismiss",  # tests/cli/test_dlq_dismiss.py
     "group rerun",  # tests/operations/dead_letters/test_reruns.py
+    "group resend-skipped",  # tests/operations/skipped/test_resending.py
     "queue delete", "queue empty",  # tests/admin/test_effects.py
     "queue pause", "queue resume", "queue run",  # tests/admin/test_queues.py
     "cluster add-copy", "cluster add-voter", "cluster adopt", "cluster copies-min", "cluster elect", "cluster init",

@@ -1,0 +1,331 @@
+"""A group gets the events that it has skipped: each one once, in their order, and only when it has a handler."""
+
+from __future__ import annotations
+
+import json
+import logging
+import random
+import re
+import shlex
+from collections import Counter
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import pytest
+from anyio.from_thread import start_blocking_portal
+
+from redbroker import RedBroker
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.cli import resend_skipped
+from redbroker.client.producer.producer import Producer
+from tests.support.console import running_console
+from tests.support.servers import wait_until
+from tests.support.teams import Commands, Teams, running_teams
+
+
+@dataclass
+class Added:
+    id: int
+    type: Literal["added"] = "added"
+
+
+@dataclass
+class Fee:
+    id: int
+    type: Literal["fee"] = "fee"
+
+
+@dataclass
+class Tip:
+    id: int
+    type: Literal["tip"] = "tip"
+
+
+CLASSES = {"added": Added, "fee": Fee, "tip": Tip}
+
+
+@pytest.fixture(scope="module")
+def teams(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Teams]:
+    with running_teams(tmp_path_factory.mktemp("teams")) as teams:
+        yield teams
+
+
+class Shop:
+    """A topic, and the versions of a service that reads it. `calls` has the ids that its handlers have got."""
+
+    def __init__(self, teams: Teams, topic: str, group: str = "", *, partitions: int = 1) -> None:
+        self.teams = teams
+        self.topic = topic
+        self.group = group or f"{topic}-billing"
+        self.commands = teams.redis
+        self.has_login = False
+        self.types: list[str] = []
+        """The type of each event, by its id."""
+        self.calls: list[int] = []
+        self.partitions = partitions
+        teams.redis.out(f"topic create {topic} -p {partitions}")
+
+    def send(self, *types: str) -> None:
+        """Send an event of each type. Its id also chooses its partition."""
+        numbered = list(enumerate(types, start=len(self.types)))
+        self.types += types
+        for partition in range(self.partitions):
+            events = [
+                {"id": number, "type": name} for number, name in numbered if number % self.partitions == partition
+            ]
+            lines = "".join(f"{self.topic}-{event['id']}|{json.dumps(event)}\n" for event in events)
+            if lines:
+                file = self.teams.file("events", lines)
+                self.teams.redis.out(f"produce {self.topic} -p {partition} -k | --file", file)
+
+    def build_app(self) -> RedBroker:
+        if not self.has_login:
+            return RedBroker(self.teams.storage.url)
+        return RedBroker(
+            f"kafka://{self.teams.servers.addresses['sasl_ssl']}",
+            kafka_username="alice",
+            kafka_password_file=self.teams.file("alice", "alice-secret\n"),
+            kafka_tls_ca_file=self.teams.servers.authority.ca,
+        )
+
+    @contextmanager
+    def run(self, handled: Collection[str], declared: Collection[str] = (), **options: Any) -> Iterator[None]:
+        """Run a version of the service. The block begins and ends when it has read everything."""
+        app = self.build_app()
+        value_type: Any = Added
+        for name in (*handled, *declared):
+            value_type |= CLASSES[name]
+        group = app.topic(self.topic, value=value_type).group(self.group, **options)
+
+        async def handle(event: Any) -> None:
+            self.calls.append(event.id)
+
+        for name in handled:
+            group.on(CLASSES[name])(handle)
+        with self.run_app(app):
+            yield
+
+    @contextmanager
+    def run_app(self, app: RedBroker) -> Iterator[None]:
+        with start_blocking_portal() as portal, portal.wrap_async_context_manager(app):
+            wait_until(self._has_read_all)
+            yield
+            wait_until(self._has_read_all)
+
+    def deploy(self, handled: Collection[str], declared: Collection[str] = (), **options: Any) -> None:
+        """Run a version of the service until it has read everything."""
+        with self.run(handled, declared, **options):
+            pass
+
+    def _has_read_all(self) -> bool:
+        result = self.teams.redis("group describe --format json", self.group)
+        if result.code or not result.json["members"]:
+            return False
+        read_topics = {row["topic"] for row in result.json["partitions"] if row["member"]}
+        names = [row["topic"] for row in self.teams.redis.json("topic list")]
+        rerun_topics = {name for name in names if name.endswith(".retry-0") and self.topic in name}
+        own_topics = {name for name in rerun_topics if re.sub(r"\W", "-", self.group) in re.sub(r"\W", "-", name)}
+        return {self.topic, *own_topics} <= read_topics and not result.json["lag"]
+
+    def count_skipped(self) -> dict[str | None, int]:
+        return {row["type"]: row["count"] for row in self.commands.json("group describe", self.group)["skipped"]}
+
+    def trace(self, number: int) -> dict[str, Any]:
+        [record] = self.commands.json("trace", f"{self.topic}-{number}")["records"]
+        return next(row for row in record["groups"] if row["group"] == self.group)
+
+    def resend(self, *options: str) -> Any:
+        return self.commands.json("group resend-skipped --yes", self.group, *options)
+
+
+def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    """Return the warnings about groups. Others are about the settings of the test's Redis."""
+    messages = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+    return [message for message in messages if message.startswith("Group")]
+
+
+def follow(commands: Commands, advice: str) -> str:
+    """Run the command at the end of a line of advice as a shell would, and return all that it prints."""
+    [command] = re.findall(r"redbroker (group resend-skipped .*)", advice)
+    result = commands("", *shlex.split(command), "--yes")
+    assert result.code == 0, result
+    return " ".join((result.out + result.err).split())
+
+
+def test_the_command_in_the_log_repairs_a_sender_that_was_deployed_first(
+    teams: Teams, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = Shop(teams, "first", "the shop's billing")
+    shop.send("added", "fee", "tip", "added", "fee")
+    shop.deploy(["added"], dlq="first.dlq")
+    [warning, _] = list_warnings(caplog)
+    assert shop.count_skipped() == {"fee": 2, "tip": 1}
+    assert [shop.trace(number)["state"] for number in (0, 1, 3)] == ["done", "skipped", "done"]
+    command = shop.trace(1)["resend_command"]
+    assert warning.endswith(command)
+    assert f"  {command}" in teams.redis("group describe", shop.group).lines
+    assert command in teams.redis.out("trace first-1")
+    assert "send 3 skipped events" in teams.redis.out("group resend-skipped --dry-run", shop.group)
+    assert "--yes" in teams.redis.error("group resend-skipped", shop.group)
+
+    caplog.clear()
+    with shop.run(["added", "fee", "tip"], dlq="first.dlq"):
+        assert "sent 3 events" in follow(teams.redis, warning)
+        assert "nothing to send" in follow(teams.redis, warning)
+    assert shop.calls == [0, 3, 1, 2, 4]
+    assert shop.count_skipped() == {}
+    assert shop.trace(1)["state"] == "done"
+    assert len(teams.redis("consume first").lines) == 5
+    assert not list_warnings(caplog)
+    with running_console(teams.storage.url) as site:
+        assert "sent skipped events to the group" in site.text("/audit")
+
+
+def test_a_declared_type_is_sent_only_by_its_name(teams: Teams) -> None:
+    shop = Shop(teams, "declared")
+    shop.send("fee", "tip", "fee")
+    shop.deploy(["added"], declared=["fee"])
+    rows = teams.redis.json("group describe", shop.group)["skipped"]
+    assert [(row["type"], row["declared"]) for row in rows] == [("tip", False), ("fee", True)]
+    with running_console(teams.storage.url) as site:
+        page = site.text(f"/group?name={shop.group}")
+        assert "has skipped 1 event of a type" in page
+        assert f"fee 2 no handler {rows[1]['command']}" in page
+    with shop.run(["added", "fee", "tip"]):
+        result = teams.redis("group resend-skipped --yes", shop.group)
+        assert shop.calls == [1]
+        follow(teams.redis, result.err)
+    assert shop.calls == [1, 0, 2]
+
+
+def test_events_stay_skipped_until_there_is_a_handler(teams: Teams) -> None:
+    shop = Shop(teams, "early")
+    shop.send("fee", "tip", "fee")
+    with shop.run(["added"]):
+        assert "stay skipped: 2 of the type 'fee', 1 of" in follow(teams.redis, shop.trace(0)["resend_command"])
+    assert shop.trace(0)["state"] == "skipped"
+    assert shop.resend()["sent"] == 3
+    assert shop.resend()["sent"] == 0  # they wait for the service
+    assert shop.trace(0)["state"] == "waiting"
+    shop.deploy(["added", "fee"])
+    assert (shop.calls, shop.count_skipped()) == ([0, 2], {"tip": 1})
+
+
+def test_it_says_what_retention_has_deleted(teams: Teams) -> None:
+    shop = Shop(teams, "trimmed")
+    shop.send("tip", "fee", "fee", "fee")
+    shop.deploy(["added"])
+    teams.redis.out("topic trim trimmed --before 2 --yes")
+    rows = teams.redis.json("group describe", shop.group)["skipped"]
+    assert [(row["type"], row["deleted"], bool(row["command"])) for row in rows] == [
+        ("fee", 0, True),
+        ("tip", 1, False),
+    ]
+    with shop.run(["added", "fee", "tip"]):
+        result = shop.resend()
+    assert {row["type"]: row["deleted"] for row in result["types"]} == {"fee": 1, "tip": 1}
+    assert (shop.calls, result["still_skipped"]) == ([2, 3], 0)
+
+
+def test_a_team_repairs_its_group_in_the_topic_of_another_team(teams: Teams) -> None:
+    shop = Shop(teams, "b.tasks", "a.billing")
+    teams.user("admin").out("acl add alice -o read --topic b.tasks")
+    shop.commands = teams.user("alice")
+    shop.has_login = True
+    shop.send("fee", "added", "fee")
+    shop.deploy(["added"])
+    shop.commands.out("group seek a.billing --to end --yes")
+    assert (shop.count_skipped(), shop.trace(0)["state"]) == ({"fee": 2}, "skipped")
+    assert "permission" in teams.user("bob").error("group resend-skipped a.billing --yes")
+    assert shop.resend()["sent"] == 2
+    assert shop.resend()["sent"] == 0
+    shop.deploy(["added", "fee"])
+    assert (shop.calls, shop.count_skipped()) == ([1, 0, 2], {})
+
+
+def test_a_seek_back_counts_nothing_twice_and_doubles_nothing(teams: Teams) -> None:
+    shop = Shop(teams, "sought")
+    shop.send("fee", "fee", "fee", "fee")
+    shop.deploy(["added"])
+    teams.redis.out("group seek --to 1 --yes", shop.group)
+    shop.deploy(["added"])
+    assert shop.count_skipped() == {"fee": 4}
+    teams.redis.out("group seek --to 2 --yes", shop.group)
+    with shop.run(["added", "fee"]):
+        shop.resend()
+    assert (shop.calls, shop.count_skipped()) == ([2, 3, 0, 1], {})
+
+
+def test_a_flood_of_types_is_counted_without_filling_the_commit(teams: Teams) -> None:
+    shop = Shop(teams, "flood")
+    shop.send("fee", *(f"ü\x1b{number}" * 50 for number in range(300)), "fee")
+    shop.deploy(["added"], dlq="flood.dlq")
+    counts = shop.count_skipped()
+    assert (sum(counts.values()), counts["fee"]) == (302, 2)
+    assert [shop.trace(number)["state"] for number in (1, 300)] == ["skipped", "unknown"]
+    with shop.run(["added", "fee"], dlq="flood.dlq"):
+        assert "more types than it can store" in follow(teams.redis, shop.trace(0)["resend_command"])
+    assert shop.calls == [0, 301]
+
+
+def test_an_own_deserializer_and_then_a_batch_handler(teams: Teams) -> None:
+    shop = Shop(teams, "own")
+    shop.send("fee", "fee", "added", "fee")
+
+    def deserialize(data: bytes) -> Any:
+        fields = json.loads(data)
+        return Added(fields["id"]) if fields["type"] == "added" else fields
+
+    app = shop.build_app()
+    topic = app.topic("own", value=Added | Tip, value_deserializer=deserialize)
+    topic.group(shop.group).on(Added)(lambda event: shop.calls.append(event.id))
+    with shop.run_app(app):
+        assert shop.count_skipped() == {"dict": 3}
+
+    shop.send("added")
+    app = shop.build_app()
+    subscribe = app.topic("own", value=dict).subscribe(group=shop.group, batch=10)
+    subscribe(lambda events: shop.calls.extend(event["id"] for event in events))
+    with shop.run_app(app):
+        shop.resend()
+    assert (shop.calls, shop.count_skipped()) == ([2, 4, 0, 1, 3], {})
+
+
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))])
+def test_each_event_is_handled_once_whatever_is_deployed_and_resent(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """The model: an event is skipped if it was read, and no handler has got it."""
+    draw = random.Random(seed)
+    shop = Shop(teams, f"model{seed}", partitions=2)
+    options = [{}, {"exactly_once": True, "dlq": f"model{seed}.dlq"}, {"parallel_by_key": 4}][seed % 3]
+    monkeypatch.setattr(resend_skipped, "WAIT_S", 0)
+    real_send = Producer.send
+
+    async def send_some(producer: Producer, *arguments: Any, **keywords: Any) -> Any:
+        if draw.random() < 0.3:
+            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, "interrupted")
+        return await real_send(producer, *arguments, **keywords)
+
+    for step in range(8):
+        handled = ["added", *draw.sample(["fee", "tip"], draw.randint(0, 1))]
+        shop.send(*draw.choices(list(CLASSES), k=8))
+        shop.deploy(handled, declared=draw.sample(["fee", "tip"], 1), **options)
+        assert len(shop.calls) == len(set(shop.calls))
+        missing_types = [name for number, name in enumerate(shop.types) if number not in shop.calls]
+        assert shop.count_skipped() == Counter(missing_types)
+        for _ in range(draw.randint(0, 2)):
+            with monkeypatch.context() as patch:
+                if draw.random() < 0.5:
+                    patch.setattr(Producer, "send", send_some)
+                teams.redis("group resend-skipped --yes --type fee --type tip", shop.group)
+        if draw.random() < 0.3:
+            teams.redis.out("group rename --yes", shop.group, f"renamed{seed}x{step}")
+            shop.group = f"renamed{seed}x{step}"
+
+    with shop.run(list(CLASSES), **options):
+        shop.resend("--type=fee", "--type=tip")
+    assert sorted(shop.calls) == list(range(len(shop.types)))
+    assert shop.count_skipped() == {}
