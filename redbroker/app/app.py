@@ -479,8 +479,8 @@ class RedBroker(StreamSources, EarlierAttributes):
         http     HOST:PORT for probes and metrics (docs/guides/services.md). Default: setting `app_http`. "": no port
         queues   run only the jobs of these queues. Default: all whose functions this process has imported
 
-        At the start, it waits for Redis up to `storage_start_ms`. If Redis does not respond at the stop, it ends at
-        most 10 s after `drain_s`. A second signal ends the process at once.
+        At the start, it waits for Redis up to `storage_start_ms`, or with an outbox without a limit. If Redis does not
+        respond at the stop, it ends at most 10 s after `drain_s`. A second signal ends the process at once.
 
         Raises RuntimeError if the app runs already, or if an event loop runs in this thread: in Jupyter, use
         `async with app:` instead. Raises ValueError if this process has no functions for one of `queues`, and
@@ -495,6 +495,8 @@ class RedBroker(StreamSources, EarlierAttributes):
         """Run the app with its handlers, jobs and streams during an `async with`, as FastAPI and Starlette expect.
 
         web = FastAPI(lifespan=app.lifespan)
+
+        If the app has an outbox and Redis is away, the block begins without Redis, and the app's work begins later.
 
         Within `app.test()`, it does nothing, because the app runs already. Otherwise a second start raises
         RuntimeError.
@@ -520,8 +522,9 @@ class RedBroker(StreamSources, EarlierAttributes):
         """Return the state of the app for a probe, as a dictionary. It sends no request.
 
         healthy        whether the app runs, no part has failed or is stuck, and no stream has its commits rejected
-        progressing    whether the app runs, and no part of it has failed or has `stalls`. A restart may not help
+        progressing    whether the app runs, and no part of it has failed, waits or has `stalls`
         failure        the message of the error that has stopped a part of the app, or None
+        waiting        the `seconds` and the `reason` while an app with an outbox runs but has not connected, or None
         sending        the `stalls` of the records that the app sends
         subscriptions  a dictionary for each subscription, with its state, lag, counts, `stalls` and `reruns`
         queues         a dictionary for each queue whose jobs this process runs

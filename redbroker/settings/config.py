@@ -80,6 +80,10 @@ class NotGiven(str):
     """A string that is a setting's default. `isinstance` shows that the user has not set it, even to the same value."""
 
 
+class NotGivenNumber(int):
+    """A number that is a setting's default. `isinstance` shows that the user has not set it, even to the same value."""
+
+
 class Settings(ClusterRules, InnerLimits):
     """The settings of a worker and of the engine. A setting with `repr=False` can contain a secret: it is not shown.
 
@@ -167,9 +171,10 @@ class Settings(ClusterRules, InnerLimits):
         " of this, once.",
     )
     storage_start_ms: int = field(
-        60_000,
+        NotGivenNumber(60_000),
         ge=0,
-        description="How long a worker or an app waits for Redis when it starts. The log shows the reason.",
+        description="How long a worker or an app waits for Redis when it starts. The log shows the reason. Unless you"
+        " set this, an app with an outbox starts without Redis, and waits for it without a limit.",
     )
     storage_tls_ca_file: Path | None = field(None, description="File with the CA certificates for rediss://.")
     storage_tls_cert_file: Path | None = field(None, description="File with the client certificate for rediss://.")

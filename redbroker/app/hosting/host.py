@@ -100,10 +100,13 @@ class Host:
         self._shared_connection = None
         self.instance = self.new_instance()
         self.declared.sender.instance = None
+        self.declared.sender.late_start = None
         return inherited
 
     def stores(self) -> StoreReads:
         """Return the reader of the streams' stores for a query. From another event loop, it reads through the app's."""
+        if self.declared.sender.late_start is not None:
+            raise self.declared.sender.late_start.build_error()
         engine = require_redis(self.connection.engine)
         if self._stores is None or self._stores.engine is not engine:
             declared = self.declared

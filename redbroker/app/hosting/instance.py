@@ -2,6 +2,8 @@
 
 start   template ─► connection ─► producer ─► topics ─► schedules ─► hooks of the process ─► runners
 stop    the same in reverse
+
+If Redis is away, an app with an outbox runs its hooks first, and the other steps in the background: `late_start.py`.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from redbroker.app.hosting.stalls import StallWatch
 from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.runner import QueueRunner
 from redbroker.app.outbox.relay import Relay
+from redbroker.app.sending.late_start import LateStart
 from redbroker.app.topics.creation import AppTopics
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -34,9 +37,9 @@ from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.producer import Producer
 from redbroker.engine.interface import require_redis
-from redbroker.engine.startup import wait_for_storage
-from redbroker.engine.storage_url import format_storage_name, is_kafka
-from redbroker.settings.config import Settings, SettingsError
+from redbroker.engine.startup import OnOutage, wait_for_storage
+from redbroker.engine.storage_url import format_storage_name, is_embedded, is_kafka
+from redbroker.settings.config import NotGivenNumber, Settings, SettingsError
 
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
@@ -107,6 +110,11 @@ class Instance:
         return self._stack is not None
 
     @property
+    def is_connected(self) -> bool:
+        """Whether it has an engine. An instance with an outbox can run without one."""
+        return self._sender.instance is self
+
+    @property
     def under_test(self) -> bool:
         """Whether `app.test()` runs it."""
         return self.failures is not None
@@ -135,7 +143,7 @@ class Instance:
     @property
     def streams(self) -> StreamRunner | None:
         """The runner of the streams; None if the app has none, or does not run them."""
-        if not self._restartable_runners or not self._declared.topology.nodes:
+        if not self._restartable_runners or not self._declared.topology.nodes or isinstance(self.runners[-1], Relay):
             return None
         return cast("StreamRunner", self.runners[-1])  # without an import: only apps with streams load its module
 
@@ -150,7 +158,8 @@ class Instance:
     async def start(self, *, only_sends: bool, for_thread: bool) -> None:
         """Connect, create the topics, and start the runners, in this event loop, which the caller has claimed.
 
-        The caller claims the loop with `AppLoop.claim`. If a step fails, the earlier ones are undone.
+        The caller claims the loop with `AppLoop.claim`. If a step fails, the earlier ones are undone. With an outbox,
+        this also returns if Redis is away, and the remaining steps follow when it is back.
 
         only_sends  start no runners
         for_thread  a blocking call starts the app in a background thread. Try only once to reach Redis, because that
@@ -169,24 +178,21 @@ class Instance:
             sender.schemas.start(settings, under_test=self.under_test)
             if for_thread:
                 settings = settings.model_copy(update={"storage_start_ms": 0})
-            if not self._is_shared:
-                await wait_for_storage(settings, lambda: stack.enter_async_context(self.connection))
-            producer_settings = declared.config.explicit_settings_for(ProducerConfig)
-            self.producer = await Producer(self.connection, **producer_settings).__aenter__()
-            stack.callback(setattr, sender, "instance", None)
-            if declared.unsent_jobs is not None:
-                declared.unsent_jobs.start()
-                stack.push_async_callback(declared.unsent_jobs.close)
-            stack.push_async_callback(self._finish_sending)
-            stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._sending_watch.run()))
-            queues = [queue.options for queue in declared.queues.values()]
-            self.topics = AppTopics(self.connection.engine, declared.topics, declared.subscriptions, queues)
-            self.producer._state.find_or_create_topic = self.topics.find_or_create
-            sender.instance = self
-            await wait_for_storage(settings, partial(self._create_topics, only_sends=only_sends))
-            if not only_sends:
-                await self._start_work(stack, settings)
-            self._log_work(only_sends=only_sends)
+            storage_stack = await stack.enter_async_context(contextlib.AsyncExitStack())
+            prepare = partial(self._prepare, storage_stack, settings)
+            if self._may_start_without_storage(settings):
+                late_start = LateStart(prepare)
+                stack.push_async_callback(late_start.cancel)
+                is_prepared = await late_start.wait_unless_away(self._is_reachable)
+            else:
+                await prepare()
+                is_prepared = True
+            if is_prepared:
+                await self._run_hooks(stack)
+                self.on_work()
+                self._start_work(stack)
+            else:
+                await self._start_without_storage(stack, late_start)
             self._stack = stack.pop_all()
         sender.calls.mark_started()
 
@@ -202,16 +208,8 @@ class Instance:
         declared = self._declared
         if any(subscription.options["exactly_once"] for subscription in declared.subscriptions):
             install_context_executor(asyncio.get_running_loop())
-        for subscription in declared.subscriptions:
-            skips = subscription.undecodable_policy == "skip"
-            declared.topics[subscription.topic.name].check_types(drops_undecodable=skips)
-        for options, _ in self._workers:
-            declared.topics[options.topic.name].check_types(drops_undecodable=options.dlq is None)
-        self._restartable_runners = [RestartableRunner(make_runner) for make_runner in self._list_runner_factories()]
-        for restartable in self._restartable_runners:
-            work = restartable.run() if self.restarts_failed_runners else restartable.runner.run()
-            self._supervise(work, f"{restartable.runner.failure_message} until the app restarts")
-            self._supervise(restartable.watch.run(), "Stalls are not reported until the app restarts")
+        self._check_types()
+        self._run_runners(self._list_runner_factories())
         for queue in declared.queues.values():
             if queue.schedules:
                 self._supervise(queue.keep_schedules(), f"{queue.options.failure_message} until the app restarts")
@@ -236,13 +234,15 @@ class Instance:
                 states[runner] = {**runner.health(), "stalls": [stall._asdict() for stall in restartable.watch.stalls]}
             else:
                 states[runner] = restartable.health()
-        is_working = self._sender.instance is self and self.failure is None
+        is_working = (self.is_connected or self.is_running) and self.failure is None
+        late_start = self._sender.late_start
         send_stalls = [stall._asdict() for stall in self._sending_watch.stalls]
         is_stalled = bool(send_stalls) or any(state.get("stalls") for state in states.values())
         health = {
             "healthy": is_working and all(state["state"] not in ("stuck", "rejected") for state in states.values()),
-            "progressing": is_working and not is_stalled,
+            "progressing": is_working and not is_stalled and late_start is None,
             "failure": None if self.failure is None else str(self.failure) or type(self.failure).__name__,
+            "waiting": None if late_start is None else late_start.health(),
             "sending": {"stalls": send_stalls},
             "subscriptions": [states[runner] for runner in self.handlers],
             "queues": [states[runner] for runner in self.jobs],
@@ -256,7 +256,7 @@ class Instance:
 
     def counts(self) -> tuple[dict[str, int], dict[str, int]]:
         """Return the stored and the undeliverable records by topic. Both are empty if this instance does not run."""
-        return self.producer.counts() if self._sender.instance is self else ({}, {})
+        return self.producer.counts() if self.is_connected else ({}, {})
 
     # --- inside --------------------------------------------------------------------------------------------------
 
@@ -269,27 +269,145 @@ class Instance:
                 workers += [(queue.options, worker) for worker in queue.workers]
         return workers
 
-    async def _start_work(self, stack: contextlib.AsyncExitStack, settings: Settings) -> None:
-        """Store the schedules and configs of the queues, run the `around_process` hooks, and start the runners.
+    async def _prepare(
+        self, stack: contextlib.AsyncExitStack, settings: Settings, on_outage: OnOutage | None = None
+    ) -> None:
+        """Connect, open the producer, create the topics, and store the schedules and configs of the queues.
 
-        The callbacks that stop all this again are pushed on `stack`.
+        The callbacks that undo all this are pushed on `stack`. `on_outage` is for `wait_for_storage`.
         """
         declared = self._declared
-        self._check_result_keys()
-        for queue in declared.queues.values():
-            await wait_for_storage(settings, queue.begin)
-        with contextlib.suppress(KafkaError):  # no reason to stop: the check only logs warnings
-            subscribed = [(subscription.topic.name, subscription.group) for subscription in declared.subscriptions]
-            await warn_of_orphaned_retries(self.connection.engine, subscribed)
-        self.on_prepared()
-        if declared.hooks.process:
+        sender = self._sender
+        wait_for = partial(wait_for_storage, settings, on_outage=on_outage)
+        if not self._is_shared:
+            await wait_for(lambda: stack.enter_async_context(self.connection))
+        self.producer = Producer(self.connection, **declared.config.explicit_settings_for(ProducerConfig))
+        await wait_for(self.producer.__aenter__)
+        stack.callback(setattr, sender, "instance", None)
+        if declared.unsent_jobs is not None:
+            declared.unsent_jobs.start()
+            stack.push_async_callback(declared.unsent_jobs.close)
+        stack.callback(sender.relayed_ids.clear)
+        stack.push_async_callback(self._finish_sending)
+        stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._sending_watch.run()))
+        queues = [queue.options for queue in declared.queues.values()]
+        self.topics = AppTopics(self.connection.engine, declared.topics, declared.subscriptions, queues)
+        self.producer._state.find_or_create_topic = self.topics.find_or_create
+        self.producer._state.is_sent_again = sender.is_relayed
+        sender.instance = self
+        await wait_for(partial(self._create_topics, only_sends=self.only_sends))
+        if not self.only_sends:
+            self._check_result_keys()
+            for queue in declared.queues.values():
+                await wait_for(queue.begin)
+            with contextlib.suppress(KafkaError):  # no reason to stop: the check only logs warnings
+                subscribed = [(subscription.topic.name, subscription.group) for subscription in declared.subscriptions]
+                await warn_of_orphaned_retries(self.connection.engine, subscribed)
+            self.on_prepared()
+        sender.late_start = None
+
+    async def _run_hooks(self, stack: contextlib.AsyncExitStack) -> None:
+        """Run the `around_process` hooks up to their `yield`, unless the instance only sends. `stack` ends them."""
+        if self._declared.hooks.process and not self.only_sends:
             self._sender.calls.mark_started()  # synchronous hooks can send
-            await stack.enter_async_context(declared.hooks.around_process())
-        stack.push_async_callback(self._processes.end_children)
+            await stack.enter_async_context(self._declared.hooks.around_process())
+
+    def _start_work(self, stack: contextlib.AsyncExitStack) -> None:
+        """Start the runners, unless the instance only sends, and log what it works on. `stack` stops them."""
+        if not self.only_sends:
+            stack.push_async_callback(self._processes.end_children)
+            stack.push_async_callback(self.stop_runners)
+            self.start_runners()
+            stack.push_async_callback(wait_for_positions, self._restartable_runners)
+        self._log_work(only_sends=self.only_sends)
+
+    # --- a start without the storage -----------------------------------------------------------------------------
+
+    def _may_start_without_storage(self, settings: Settings) -> bool:
+        """Return whether the app has an outbox, connects to a server, and has no limit for its wait from the user."""
+        has_own_server_connection = not (self._is_shared or is_embedded(settings.storage_url))
+        has_limit = not isinstance(settings.storage_start_ms, NotGivenNumber)
+        return self._declared.relay is not None and has_own_server_connection and not has_limit
+
+    async def _is_reachable(self) -> bool:
+        return self.is_connected and await self.connection.engine.is_reachable()
+
+    async def _start_without_storage(self, stack: contextlib.AsyncExitStack, late_start: LateStart) -> None:
+        """Run the hooks, and leave the rest of the start to a task, which `stack` stops. Raises the error of a hook.
+
+        The hooks come first, because they may open what the web server needs. If one of them sends, this returns
+        without waiting for it.
+        """
+        if not self.only_sends:
+            self._check_types()
+        self._sender.late_start = late_start
+        stack.callback(setattr, self._sender, "late_start", None)
         stack.push_async_callback(self.stop_runners)
+        working = asyncio.create_task(self._work_late(late_start))
+        stack.push_async_callback(self._stop_late_work, late_start, working)
+        await late_start.is_released.wait()
+        self.supervisor.raise_if_failed()
         self.on_work()
-        self.start_runners()
-        stack.push_async_callback(wait_for_positions, self._restartable_runners)
+        if not self.only_sends and self._declared.relay is not None:
+            self._run_runners([self._declared.relay])  # it counts the events that wait
+
+    async def _work_late(self, late_start: LateStart) -> None:
+        """Run the hooks, and the runners from when the storage is prepared, until cancelled. Then stop them.
+
+        One task does all of it, because a hook may need to end in the task in which it has begun.
+        """
+        task = asyncio.current_task()
+        assert task is not None
+        async with contextlib.AsyncExitStack() as stack:
+            try:
+                await self._complete_start(stack, late_start)
+                await asyncio.Event().wait()
+            except asyncio.CancelledError:
+                task.uncancel()  # the hooks end as at any other stop
+
+    async def _complete_start(self, stack: contextlib.AsyncExitStack, late_start: LateStart) -> None:
+        """Run the hooks, wait for the storage, and start the runners. An error becomes the failure of the app."""
+        try:
+            await self._run_hooks(stack)
+            stack.push_async_callback(self.stop_runners)
+            late_start.is_released.set()
+            await late_start.wait()
+            await self.stop_runners()
+            self._start_work(stack)
+        except Exception as error:
+            if late_start.is_released.is_set():  # otherwise the start raises it
+                log.exception("The app cannot complete its start until it restarts: %s", format_error(error))
+            self.supervisor.fail(error)
+            late_start.is_released.set()
+
+    async def _stop_late_work(self, late_start: LateStart, working: asyncio.Task[None]) -> None:
+        """Stop waiting for the storage, and end the task of `_work_late`. Raises the error of a hook that ends."""
+        if late_start.health() is not None:
+            log.info("The app stops while it waits for the storage. Its events stay in the outbox, and are sent later.")
+        working.cancel()
+        await late_start.cancel()
+        await asyncio.wait([working])
+        if not working.cancelled():
+            working.result()
+
+    # --- steps of each start and stop ----------------------------------------------------------------------------
+
+    def _check_types(self) -> None:
+        """Check the types of the topics that the app reads: see `TypedTopic.check_types`."""
+        declared = self._declared
+        for subscription in declared.subscriptions:
+            skips = subscription.undecodable_policy == "skip"
+            declared.topics[subscription.topic.name].check_types(drops_undecodable=skips)
+        for options, _ in self._workers:
+            declared.topics[options.topic.name].check_types(drops_undecodable=options.dlq is None)
+
+    def _run_runners(self, factories: list[Callable[[], Runner]]) -> None:
+        """Create a runner with each factory, and run it and its watch for stalls."""
+        self._restartable_runners = [RestartableRunner(make_runner) for make_runner in factories]
+        for restartable in self._restartable_runners:
+            work = restartable.run() if self.restarts_failed_runners else restartable.runner.run()
+            self._supervise(work, f"{restartable.runner.failure_message} until the app restarts")
+            self._supervise(restartable.watch.run(), "Stalls are not reported until the app restarts")
 
     def _check_result_keys(self) -> None:
         """Warn of each `to` that cannot take the keys of its handler."""

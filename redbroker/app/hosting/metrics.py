@@ -106,8 +106,9 @@ class AppMetrics(Collector):
         sent, failed = instance.counts()
         existing_topics = [name for name in sent if instance.connection.engine.topics.get(name)]
         topics = sorted({*self._host.declared.topics, *existing_topics, *failed})
-        redis_losses = instance.connection.engine.topics.losses if instance.is_running else 0
-        write_losses = dict(instance.connection.engine.lost_writes.counts) if instance.is_running else {}
+        has_engine = instance.is_running and instance.is_connected
+        redis_losses = instance.connection.engine.topics.losses if has_engine else 0
+        write_losses = dict(instance.connection.engine.lost_writes.counts) if has_engine else {}
         return Snapshot(
             health=instance.health(),
             sent={topic: sent.get(topic, 0) for topic in topics},
@@ -137,11 +138,16 @@ class AppMetrics(Collector):
             "redbroker_client_send_stalled_seconds",
             "How long a partition has stored none of the records that wait for it; 0 unless it is stalled.",
         )
+        waiting = GaugeMetricFamily(
+            "redbroker_client_storage_wait_seconds",
+            "How long an app with an outbox has waited for Redis since its start; 0 once it is connected.",
+        )
         health: dict[str, Any] = {"subscriptions": [], "queues": [], "streams": None}
         if snapshot is not None:
             health = snapshot.health
             losses.add_metric((), snapshot.redis_losses)
             healthy.add_metric((), float(health["healthy"]))
+            waiting.add_metric((), health["waiting"]["seconds"] if health["waiting"] else 0)
             send_stalled.add_metric((), find_longest_stall_s(health["sending"]["stalls"], "send"))
             for topic, count in snapshot.write_losses.items():
                 write_losses.add_metric((topic,), count)
@@ -159,6 +165,7 @@ class AppMetrics(Collector):
             sent,
             failed,
             send_stalled,
+            waiting,
             *build_subscription_metrics(subscriptions),
             *build_progress_metrics("redbroker_client", SUBSCRIPTION_LABELS, subscriptions),
             *build_progress_metrics("redbroker_streams", ("application",), streams),

@@ -291,6 +291,8 @@ class Queue(Generic[V]):
         if every is None and tz != "UTC":
             warn_of_timetable(every, tz)
         needs_redbroker = delay is not None or at or unique or result
+        if needs_redbroker and self.sender.late_start is not None:  # only the brokers know whether they support it
+            await self.sender.encode(options.topic, value, key=options.key, headers=options.headers)  # waits for them
         if needs_redbroker and has_only_kafka_apis(self.sender, self.name):
             raise build_unsupported_error(self.name, "delay=, at=, every=, unique= or result=")
         outbox_sends = self.sender.outbox_sends
@@ -440,6 +442,7 @@ class Queue(Generic[V]):
         A job waits for its time, for a free worker, or for its next attempt. One that runs or is finished is not
         cancelled. Raises KafkaError if the call fails, and RuntimeError if the topic of the queue was deleted.
         """
+        await self.sender.wait_for_start()
         return await self._waiting_jobs.cancel(unique)
 
     @property

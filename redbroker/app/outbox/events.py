@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 import secrets
+from collections.abc import Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -23,6 +25,7 @@ from redbroker.jobs.records import ID_HEADER, RESULT_HEADER, UNIQUE_HEADER
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.declarations.typed_topic import TypedTopic
+    from redbroker.app.sending.sender import Sender
     from redbroker.base.durations import Duration
     from redbroker.jobs.records import Priority
 
@@ -152,12 +155,29 @@ async def send_event(declared: Declarations, event: Event) -> None:
     key = parts.get("key")
     value = parts.get("value")
     job = details.get("job")
-    if job is not None and job["queue"] in declared.queues:
-        await _send_job(declared, event, job, key=key, value=value, headers=headers)
-    elif job is not None and (job["due_ms"] or job["unique"] or job["keep_ms"]):
-        raise LookupError(f"{NOT_DECLARED} the queue {job['queue']}. Fix: import it there")
-    else:
-        await declared.sender.store(event.topic, value, key, headers)
+    with _mark_as_relayed(declared.sender, event):
+        if job is not None and job["queue"] in declared.queues:
+            await _send_job(declared, event, job, key=key, value=value, headers=headers)
+        elif job is not None and (job["due_ms"] or job["unique"] or job["keep_ms"]):
+            raise LookupError(f"{NOT_DECLARED} the queue {job['queue']}. Fix: import it there")
+        else:
+            await declared.sender.store(event.topic, value, key, headers)
+
+
+@contextlib.contextmanager
+def _mark_as_relayed(sender: Sender, event: Event) -> Iterator[None]:
+    """Keep the producer from reporting an event as missing if its send fails during the block.
+
+    The mark stays after a cancellation: the app stops then, and its producer still has the record.
+    """
+    outbox_id = f"{event.topic}/{event.event_id}".encode()
+    sender.relayed_ids.add(outbox_id)
+    try:
+        yield
+    except Exception:
+        sender.relayed_ids.discard(outbox_id)
+        raise
+    sender.relayed_ids.discard(outbox_id)
 
 
 async def _send_job(

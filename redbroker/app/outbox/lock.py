@@ -76,6 +76,8 @@ class RelayLock:
 
     async def _reach_cluster(self, timeout_s: float) -> Cluster | None:
         """Return the cluster of this process, or None if it cannot be reached now."""
+        if self._sender.late_start is not None:
+            return None
         engine = self._sender.engine
         with contextlib.suppress(TimeoutError, KafkaError):
             async with timeout(timeout_s):

@@ -31,6 +31,7 @@ from redbroker.app.outbox.ownership import Ownership
 from redbroker.app.outbox.reader import DUE, RowReader, read_rows
 from redbroker.app.outbox.wakeups import Wakeups
 from redbroker.base.background import TaskSet
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
 from redbroker.base.timeouts import timeout
 
@@ -118,7 +119,12 @@ class Relay(Runner):
 
     def health(self) -> dict[str, Any]:
         """Return the state of the relay, and the backlog as it was last counted: `app.health()["outbox"]`."""
-        state = "sending" if self._may_send else "standby"
+        if self._may_send:
+            state = "sending"
+        elif self._declared.sender.late_start is not None:
+            state = "waiting"
+        else:
+            state = "standby"
         sent_count = self._dispatcher.sent_count + self._standby_dispatcher.sent_count
         health = {"state": state, "sent": sent_count, **self._backlog._asdict()}
         if self._ownership.refusal is not None:
@@ -282,7 +288,9 @@ class Relay(Runner):
             self._wakeups.stay_awake()  # no notification announces its next rows
             if key.is_slow:
                 self._reader.expect_old_rows()
-            if key.error is not None:
+            if isinstance(key.error, KafkaError) and key.error.code is ErrorCode.REQUEST_TIMED_OUT:
+                self._log_throttled("row", f"Events stay in the outbox, and are sent later: {key.error}")
+            elif key.error is not None:
                 self._log_throttled(
                     "row",
                     f"Row {key.rows[0].id} of redbroker_outbox is not sent, so later ones with its key wait:"

@@ -22,6 +22,7 @@ READ_LIVING = f"SELECT id FROM redbroker_relay WHERE id IN ('relay', 'cluster') 
 NO_RELAY = (
     "An event was added to the outbox, but no relay has served its table in the last minute, so the event waits."
     " Fix: run the app, for example with `redbroker run`, and call app.outbox(…) in a module that it imports."
+    " If the app runs, it may be waiting for Redis: it then sends the event when Redis is back."
 )
 NO_TENANT_RELAY = (
     "An event was added to the outbox in the schema %s, but no relay has served that table in the last minute, so the"

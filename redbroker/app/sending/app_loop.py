@@ -26,6 +26,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.python_internals import forget_pool_thread
 from redbroker.client import blocking
 from redbroker.client.forks import after_fork, check_fork
+from redbroker.engine.startup import is_temporary
 
 T = TypeVar("T")
 
@@ -381,11 +382,6 @@ class AppLoop:
                 self._start_failure_count += 1
                 self._start_error = error
             self._changed.notify_all()
-
-
-def is_temporary(error: BaseException) -> bool:
-    """Return whether another attempt to connect can succeed after this error."""
-    return isinstance(error, KafkaError) and (error.retriable or error.code is ErrorCode.BROKER_NOT_AVAILABLE)
 
 
 APP_LOOPS: weakref.WeakSet[AppLoop] = weakref.WeakSet()

@@ -8,24 +8,25 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
-from redbroker.app.sending.forwarded_ids import warn_of_forwarded_id
+from redbroker.app.sending.forwarded_ids import HEADER, warn_of_forwarded_id
 from redbroker.app.sending.handler_call import CURRENT_CALL, OutboxSends
 from redbroker.app.topics.app_schemas import AppSchemas
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import Reminders
 from redbroker.client.clock import Clock
-from redbroker.client.errors import BufferFullError, DeliveryError
+from redbroker.client.errors import BufferFullError, DeliveryError, ProducerRecord
 
 if TYPE_CHECKING:
     from redbroker.app.config import AppConfig
+    from redbroker.app.sending.late_start import LateStart
     from redbroker.app.sending.result_buffer import Results
     from redbroker.app.topics.creation import AppTopics
     from redbroker.app.topics.declared import DeclaredTopic
     from redbroker.client.connection import Connection
     from redbroker.client.producer.producer import Producer
     from redbroker.client.producer.transactions import EncodedRecord
-    from redbroker.client.types import ConsumerRecord, Sent
+    from redbroker.client.types import ConsumerRecord, EncodedHeaders, Sent
     from redbroker.engine.interface import ClientEngine
     from redbroker.engine.metadata.topic import Topic
 
@@ -82,17 +83,26 @@ class Sender:
         """Limits the warnings of all sent jobs of the app."""
         self.instance: RunningInstance | None = None
         """None while the app cannot send."""
+        self.late_start: LateStart | None = None
+        """Is set while an app with an outbox runs, but has not connected and prepared its topics."""
+        self.relayed_ids: set[bytes] = set()
+        """The `outbox-id` of each event that the relay is sending. If that fails, the event stays in the outbox."""
 
     @property
     def is_running(self) -> bool:
         """Whether the app has started, and has not begun to stop."""
+        if self.late_start is not None:
+            return self.late_start.is_released.is_set()
         return self.instance is not None and self.instance.is_running
 
     @property
     def engine(self) -> ClientEngine:
-        """The engine of the running app; another one after a restart. Raises RuntimeError if the app does not run."""
+        """The engine of the running app; another one after a restart.
+
+        Raises RuntimeError if the app does not run, and a retriable KafkaError if it runs but has not connected yet.
+        """
         if self.instance is None:
-            raise RuntimeError(NOT_RUNNING)
+            raise RuntimeError(NOT_RUNNING) if self.late_start is None else self.late_start.build_error()
         return self.instance.connection.engine
 
     @property
@@ -169,6 +179,8 @@ class Sender:
         if results is not None:
             record = await self.encode_bytes(topic, value, key, headers, partition=partition, timestamp_ms=timestamp_ms)
             return await results.add(record)
+        if self.late_start is not None:
+            await self._hold_until_started(ProducerRecord(topic, value, key, headers, partition, timestamp_ms))
         producer = await self._prepare_producer(topic)
         timestamp = self.clock.timestamp_ms() if timestamp_ms is None else timestamp_ms
         fields = {"key": key, "headers": headers, "partition": partition, "timestamp_ms": timestamp}
@@ -207,6 +219,8 @@ class Sender:
         timestamp_ms: int | None = None,
     ) -> EncodedRecord:
         """Check and return a record of bytes, to store it later. Raises `DeliveryError` if the topic rejects it."""
+        if self.late_start is not None:
+            await self._hold_until_started(ProducerRecord(topic, value, key, headers, partition, timestamp_ms))
         producer = await self._prepare_producer(topic)
         timestamp = self.clock.timestamp_ms() if timestamp_ms is None else timestamp_ms
         return await producer.sessions.check(topic, value, key, headers, partition, timestamp)
@@ -222,6 +236,22 @@ class Sender:
             message = f"The topic {name} was deleted. Fix: restart the app, which creates it."
             raise KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, message)
         return topic
+
+    def is_relayed(self, headers: EncodedHeaders) -> bool:
+        """Return whether the record with these headers is an event that the relay sends from the outbox."""
+        return any(name == HEADER and value in self.relayed_ids for name, value in headers)
+
+    async def wait_for_start(self) -> None:
+        """Wait if the app has started without Redis, as a send does in any outage. Raises KafkaError."""
+        if self.late_start is not None:
+            await self.late_start.wait_to_send(self.config.delivery_timeout_ms)
+
+    async def _hold_until_started(self, record: ProducerRecord) -> None:
+        """Call `wait_for_start` before a record is sent. Raises `DeliveryError`."""
+        try:
+            await self.wait_for_start()
+        except KafkaError as error:
+            raise DeliveryError(error.code, error.message, record) from None
 
     async def _prepare_producer(self, topic: str) -> Producer:
         """Return the app's producer, after creating `topic` again if it is one of the app and was deleted.

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import time
 from array import array
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
@@ -69,6 +70,10 @@ class Batch:
     def has_only_values(self) -> bool:
         """Whether every record has a value, and none a key or headers."""
         return self._keys is None
+
+    def count_by_headers(self, matches: Callable[[EncodedHeaders], bool]) -> int:
+        """Return how many records have headers for which `matches` is true."""
+        return sum(map(matches, self._headers.values()))
 
     def add(
         self, timestamp_ms: int, key: bytes | None, value: bytes | None, headers: EncodedHeaders, nbytes: int

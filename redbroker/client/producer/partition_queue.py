@@ -109,6 +109,8 @@ class ProducerState:
         self.clock = clock
         self.find_or_create_topic: Callable[[str], Awaitable[Topic | None]] | None = None
         """If set, it replaces the engine's `auto_create`. An app sets it to create its topics as it declares them."""
+        self.is_sent_again: Callable[[EncodedHeaders], bool] = lambda headers: False
+        """Tells by its headers whether a record is safe elsewhere, as in an outbox. Its failure is then not logged."""
         self.gathering: dict[str, bool] = {}  # by topic: whether `gather` was called in the last iteration
         self.idempotent = config.enable_idempotence and config.acks != 0
         self.partitioner = None if isinstance(config.partitioner, str) else config.partitioner  # None: murmur2
@@ -611,14 +613,16 @@ class PartitionQueue:
         count = len(batch)
         self._state.failed[name] += count
         self._may_have_sequence_gap |= batch.sequence >= 0  # if it had a sequence, the log may now see a gap
-        log.error(
-            "An attempt to send %d records to %s:%d has failed. They may be missing unless they are sent again: %s",
-            count,
-            name,
-            self.partition,
-            error,
-            exc_info=error,
-        )
+        missing_count = count - batch.count_by_headers(self._state.is_sent_again)
+        if missing_count:
+            log.error(
+                "An attempt to send %d records to %s:%d has failed. They may be missing unless they are sent again: %s",
+                missing_count,
+                name,
+                self.partition,
+                error,
+                exc_info=error,
+            )
         self._drop(batch, error)
 
     def _drop(self, batch: Batch, error: KafkaError) -> None:

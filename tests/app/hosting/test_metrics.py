@@ -59,6 +59,7 @@ async def test_records_are_counted_by_result() -> None:
         assert found == {
             "reruns_total": 0,
             "send_stalled_seconds": 0,
+            "storage_wait_seconds": 0,
             "stalled_seconds": 0,
             "up": 1,
             "healthy": 1,

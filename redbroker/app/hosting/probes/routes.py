@@ -1,7 +1,7 @@
 """The responses of an app's HTTP port.
 
 /livez     200, or 503 if a restart would help
-/readyz    200 if the app works, otherwise 503
+/readyz    200 if the app works, or has an outbox and waits for Redis since its start. Otherwise 503
 /healthz   the same status as /readyz, with details as JSON
 /metrics   the app's metrics, and those in the default registry of `prometheus_client`
 """
@@ -24,7 +24,7 @@ from redbroker.app.hosting.probes.state import Watch
 from redbroker.base.background import await_shielded
 
 PROMETHEUS_TEXT = "text/plain; version=0.0.4; charset=utf-8"
-PUBLIC_KEYS = ("progressing", "sending", "subscriptions", "queues", "streams")
+PUBLIC_KEYS = ("progressing", "waiting", "sending", "subscriptions", "queues", "streams")
 SHARED_S = 0.5
 """Scrapes within this time get the same response, so that many of them cost the app no more than one."""
 
@@ -40,7 +40,7 @@ class Routes(Collector):
     async def respond(self, path: str) -> Response:
         """Return the response to a GET request for this path."""
         state = self._watch.state
-        readiness_status = 200 if state.name == "ready" else 503
+        readiness_status = 200 if state.is_ready else 503
         if path == "/livez":
             return Response(200, b"alive\n") if state.is_alive else Response(503, f"{state.name}\n".encode())
         if path == "/readyz":

@@ -20,11 +20,16 @@ LATE_S = 3.0
 class State(NamedTuple):
     """What an app does, and whether it is alive: a restart would not help.
 
-    `name` is starting, ready, unreachable, rejected, stuck, blocked or stopping.
+    `name` is starting, waiting, ready, unreachable, rejected, stuck, blocked or stopping.
     """
 
     name: str
     is_alive: bool = True
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the process can serve. One that is `waiting` has an outbox, so its requests need no Redis."""
+        return self.name in ("ready", "waiting")
 
 
 class Watch:
@@ -61,6 +66,8 @@ class Watch:
             return State("blocked", is_alive=blocked_s < self._session_s)
         if not self._has_started:
             return State("starting")
+        if self.health["waiting"]:
+            return State("waiting")
         if self._sampled_s - self._redis_replied_s > LATE_S:
             return State("unreachable")
         if (self.health["streams"] or {}).get("state") == "rejected":  # handlers that send wait for Redis, too
@@ -75,11 +82,12 @@ class Watch:
         is_running = self._app.instance.is_running and self._app.calls.loop is loop
         self._timer = loop.call_later(SAMPLE_S if is_running else STARTING_SAMPLE_S, self._sample)
         # No ping is sent before the start, or while the event loop is blocked. Do not blame Redis for that time.
-        if not self._has_started or now_s - self._sampled_s > LATE_S:
+        if not self._has_started or self.health["waiting"] or now_s - self._sampled_s > LATE_S:
             self._redis_replied_s = now_s
         if is_running:
             self.health = self._app.instance.health()
             self._has_started = True
+        if is_running and self._app.instance.is_connected:
             self._ping_redis()
         self._sampled_s = now_s
 

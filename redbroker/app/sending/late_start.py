@@ -1,0 +1,119 @@
+"""Lets an app with an outbox go on while Redis is away at its start. It connects and prepares in the background.
+
+connect ─► create topics ─► store schedules ─► the runners begin, and so do the sends that have waited
+   └─ Redis is away: the program continues, and `outbox.add` works
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import time
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+from redbroker.base.background import cancel_and_wait
+from redbroker.base.error_text import format_error
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.engine.startup import OnOutage
+
+GRACE_S = 2.5
+"""The start still waits so long for a Redis that refuses connections: both may have been started together."""
+SILENCE_S = 4.0
+"""After this time without a response or an error, Redis counts as away."""
+PING_S = 1.0
+POLL_S = 0.5
+PREPARING = contextvars.ContextVar["LateStart | None"]("redbroker_preparing", default=None)
+"""Is set in the task that prepares. It stores the schedules, so its own sends must not wait for it."""
+
+
+class LateStart:
+    """Runs `prepare` in a task, and lets others wait for it. `prepare` passes its argument to `wait_for_storage`.
+
+    is_released   is set when the program can go on: its hooks have run, or one of them waits for Redis
+    """
+
+    def __init__(self, prepare: Callable[[OnOutage], Awaitable[None]]) -> None:
+        self._began_s = time.monotonic()
+        self._outage: KafkaError | None = None
+        self.is_released = asyncio.Event()
+        self._preparing = asyncio.create_task(self._prepare(prepare))
+
+    @property
+    def reason(self) -> str:
+        """Why the app is not connected."""
+        if self._preparing.cancelled():
+            return "The app has stopped before it could connect."
+        if self._preparing.done() and (error := self._preparing.exception()):
+            return f"The app could not start: {format_error(error)}"
+        if self._outage is None:
+            return "The storage does not respond."
+        return self._outage.message
+
+    def health(self) -> dict[str, Any] | None:
+        """Return `app.health()["waiting"]`: for how long the app has waited, and why. None if it waits no longer."""
+        if self._preparing.done():
+            return None
+        return {"seconds": round(time.monotonic() - self._began_s, 1), "reason": self.reason}
+
+    def build_error(self) -> KafkaError:
+        """Return the error of a call that needs the connection. It is retriable, as in any other outage."""
+        return KafkaError(ErrorCode.REQUEST_TIMED_OUT, f"The app is not connected yet. {self.reason}")
+
+    async def wait_unless_away(self, is_reachable: Callable[[], Awaitable[bool]]) -> bool:
+        """Wait until the app is prepared, and return True. Return False if the storage is away. Raises other errors.
+
+        A storage that is only slow is waited for, so that the program then finds its topics, and gets its errors.
+        """
+        await asyncio.wait([self._preparing], timeout=GRACE_S)
+        while not self._preparing.done():
+            if self._outage is not None:
+                return False
+            is_late = time.monotonic() - self._began_s >= SILENCE_S
+            if is_late and not await _responds(is_reachable) and not self._preparing.done():
+                return False
+            await asyncio.wait([self._preparing], timeout=POLL_S)
+        self._preparing.result()
+        return True
+
+    async def wait(self) -> None:
+        """Wait until the app is prepared, however long that takes. Raises the error that has prevented it."""
+        await asyncio.wait([self._preparing])
+        self._preparing.result()
+
+    async def wait_to_send(self, timeout_ms: int) -> None:
+        """Wait until the app is prepared. Raises KafkaError after `timeout_ms`, or if the app has failed or stopped.
+
+        An `around_process` hook waits without a limit, because its error would end the app. The program goes on then.
+        """
+        if PREPARING.get() is self:
+            return
+        timeout_s = timeout_ms / 1000 if self.is_released.is_set() else None
+        self.is_released.set()
+        await asyncio.wait([self._preparing], timeout=timeout_s)
+        if not self._preparing.done():
+            message = f"Not stored within delivery_timeout_ms ({timeout_ms}); last error: {self.reason}"
+            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, message)
+        if self._preparing.cancelled() or self._preparing.exception():
+            raise KafkaError(ErrorCode.BROKER_NOT_AVAILABLE, self.reason)
+
+    async def cancel(self) -> None:
+        """Stop preparing, unless that is done. Sends that wait then fail."""
+        await cancel_and_wait(self._preparing)
+
+    async def _prepare(self, prepare: Callable[[OnOutage], Awaitable[None]]) -> None:
+        PREPARING.set(self)
+        await prepare(self._note_outage)
+
+    def _note_outage(self, error: KafkaError | None) -> None:
+        self._outage = error
+
+
+async def _responds(is_reachable: Callable[[], Awaitable[bool]]) -> bool:
+    """Return whether the storage responds within `PING_S`."""
+    with contextlib.suppress(TimeoutError):
+        async with timeout(PING_S):
+            return await is_reachable()
+    return False
