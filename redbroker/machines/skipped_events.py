@@ -155,9 +155,13 @@ class Ledger:
     """By the id of a range. Only the partitions with the copies have cursors."""
     _measured_characters: int = field(default=0, compare=False)
 
+    @property
+    def is_empty(self) -> bool:
+        return not (self.ranges or self.overflow or self.cursors)
+
     def encode(self) -> str:
         """Return the end of the metadata, or an empty string if there is nothing to store."""
-        if not (self.ranges or self.overflow or self.cursors):
+        if self.is_empty:
             return ""
         return MARK + _to_json([[skipped.to_row() for skipped in self.ranges], self.overflow, self.cursors])
 
@@ -281,7 +285,7 @@ class HasMetadata(Protocol):
 
 
 def read_ledgers(commits: Mapping[TopicPartition, HasMetadata]) -> dict[TopicPartition, Ledger]:
-    """Return what a group has skipped and not got since, by partition, from all its commits. They have no cursors.
+    """Return what a group has skipped and not got since, by partition, from all its commits.
 
     Whoever gives the offsets to another group, or moves them, commits `ledger.encode()` as their metadata.
     """
@@ -289,8 +293,7 @@ def read_ledgers(commits: Mapping[TopicPartition, HasMetadata]) -> dict[TopicPar
     cursors = collect_cursors(ledgers.values())
     for ledger in ledgers.values():
         ledger.remove_resent(cursors)
-        ledger.cursors = {}
-    return {partition: ledger for partition, ledger in ledgers.items() if ledger.ranges or ledger.overflow}
+    return {partition: ledger for partition, ledger in ledgers.items() if not ledger.is_empty}
 
 
 def collect_cursors(ledgers: Iterable[Ledger]) -> dict[str, Cursor]:

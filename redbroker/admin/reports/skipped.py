@@ -57,7 +57,7 @@ def build_ledger_rows(commits: Mapping[TopicPartition, Committed], request: Repo
 async def count_skipped(engine: Engine, request: ReportRequest) -> list[SkippedRow]:
     """Return a row for each topic and type that the requested group has skipped. Unexpected types come first."""
     commits = await engine.offsets.fetch(request.name)
-    ledgers = read_ledgers(commits)
+    ledgers = {key: ledger for key, ledger in read_ledgers(commits).items() if ledger.ranges or ledger.overflow}
     topics = engine.topics.all()
     partitions = [key for key in ledgers if key.topic in topics and request.sees_topic(key.topic)]
     if not partitions:

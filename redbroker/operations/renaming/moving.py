@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.reports import catalog
+from redbroker.admin.skipped import load_skipped_metadata
 from redbroker.app.renaming.retry_mover import RetryMover, ensure_target
 from redbroker.operations.renaming.plan import RenamePlan
 
@@ -31,12 +32,14 @@ async def rename_group(
     """
     deadline_s = asyncio.get_running_loop().time() + seconds_max
     moved_count = 0
-    commit = partial(cluster.move_offsets, plan.old, planned={}, share=False)
     await cluster.load_report(catalog.ALL_GROUPS_RENAMES)  # a worker that cannot store the rename refuses here
+    metadata = await load_skipped_metadata(cluster, plan.old)
+    commit = partial(cluster.move_offsets, plan.old, planned={}, share=False, metadata=metadata)
     async with cluster.caller.audit_block("rename group", group=plan.old, to=plan.new):
         # The offsets come first: if the service starts after an interrupted rename, it must not begin at the start.
         if plan.offsets:
-            await cluster.move_offsets(plan.new, plan.offsets, planned=dict.fromkeys(plan.offsets), share=False)
+            planned = dict.fromkeys(plan.offsets)
+            await cluster.move_offsets(plan.new, plan.offsets, planned=planned, share=False, metadata=metadata)
             await cluster.store_rename(plan.old, plan.new)
         for move in plan.moves:
             sender = create_sender(await find_topic(cluster, move.name))

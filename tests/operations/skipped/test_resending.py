@@ -322,7 +322,8 @@ def test_each_event_is_handled_once_whatever_is_deployed_and_resent(
                     patch.setattr(Producer, "send", send_some)
                 teams.redis("group resend-skipped --yes --type fee --type tip", shop.group)
         if draw.random() < 0.3:
-            teams.redis.out("group rename --yes", shop.group, f"renamed{seed}x{step}")
+            for _ in range(2):  # as after an interruption
+                teams.redis.out("group rename --yes", shop.group, f"renamed{seed}x{step}")
             shop.group = f"renamed{seed}x{step}"
 
     with shop.run(list(CLASSES), **options):
