@@ -33,6 +33,7 @@ FAULT_SETUPS = {
     "cache": "--cache --rate 10",
     "service": "--service --rate 10",
     "services": "--load services",
+    "mishaps": "--mishaps",
 }
 """The options of `make faults` for the storages that lose nothing. Two cores can keep up with these rates."""
 

@@ -25,10 +25,12 @@ from tests.system.faults.apart import NotPermitted, a_network
 from tests.system.faults.checker import Policy
 from tests.system.faults.disk import a_disk
 from tests.system.faults.lossy import LOSSY_SETUPS
+from tests.system.faults.mishaps.checker import check
+from tests.system.faults.mishaps.run import describe_ending, run_mishaps
 from tests.system.faults.report import conclusion, page
 from tests.system.faults.rolling import clients_of, roll
 from tests.system.faults.run import LOADS, SHARDS, Plan, rounds, run
-from tests.system.faults.versions import released
+from tests.system.faults.versions import TODAY, Version, released
 from tests.system.faults.windows import table
 
 Load = Enum("Load", {name: name for name in LOADS})  # type: ignore[misc]
@@ -51,6 +53,7 @@ def long_run(
     tier: Annotated[bool, typer.Option("--tier", help="Tiered topics, and a bucket that fails.")] = False,
     cache: Annotated[bool, typer.Option("--cache", help="A neighbour keeps Redis full (volatile-lru).")] = False,
     lossy: Annotated[Lossy | None, typer.Option(help="Services on a storage that loses records.")] = None,
+    mishaps: Annotated[bool, typer.Option("--mishaps", help="Four services with PostgreSQL, and mishaps.")] = False,
     alone: Annotated[bool, typer.Option("--alone", help="One fault at a time, to measure its pause.")] = False,
     watermark: Annotated[bool, typer.Option(help="Forbid reads of what a failover takes back.")] = True,
     load: Annotated[Load, typer.Option(help="Which clients work.")] = Load("all"),  # noqa: B008
@@ -58,23 +61,28 @@ def long_run(
         int, typer.Option(min=1, max=services.SERVICES_MAX, help="With --lossy or --load services: how many services.")
     ] = Plan.draws,
     rate: Annotated[float | None, typer.Option(help="Records per second of each writer; unset: 60, or 10.")] = None,
-    release: Annotated[str, typer.Option(help="With --lossy: test this commit instead of today's code.")] = "",
+    release: Annotated[str, typer.Option(help="With --lossy or --mishaps: test this commit instead.")] = "",
     old: Annotated[str, typer.Option("--from", help="Instead of faults: update from this commit, and go back.")] = "",
     out: Annotated[Path, typer.Option(help="Where history and report go.")] = Path("build/faults"),
 ) -> None:
     """Cause faults, or a rolling update; check the history, write the report."""
     if cache and voters:
         sys.exit("the servers of --voters evict nothing; fix: leave out --cache or --voters")
-    if lossy and any((single, voters, spare, sentinel, service, tier, cache, alone, old, load.value != "all")):
+    chooses_servers = any((single, voters, spare, sentinel, service, tier, cache, alone, old, load.value != "all"))
+    if lossy and chooses_servers:
         sys.exit("--lossy has its own servers, clients and faults; fix: leave out the options that choose others")
-    if release and not lossy:
-        sys.exit("--release needs --lossy; fix: add it, or use --from for a rolling update")
-    if os.environ.get("REQUIRE_TOOLS") == "1" and not (old or lossy):
+    if mishaps and (lossy or chooses_servers):
+        sys.exit("--mishaps has its own servers, clients and faults; fix: leave out the options that choose others")
+    if release and not (lossy or mishaps):
+        sys.exit("--release needs --lossy or --mishaps; fix: add one, or use --from for a rolling update")
+    if os.environ.get("REQUIRE_TOOLS") == "1" and not (old or lossy or mishaps):
         require_all_faults()
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
     logging.getLogger("tests.system.faults").setLevel(logging.INFO)
     number = random.randrange(1_000_000) if seed is None else seed
     out.mkdir(parents=True, exist_ok=True)
+    if mishaps:
+        sys.exit(report_mishaps(number, 60 * minutes, out / str(number), released(release) if release else TODAY))
     history = out / f"{number}.jsonl"
     report = out / f"{number}.html"
     history.unlink(missing_ok=True)
@@ -123,6 +131,13 @@ def long_run(
     if outcome.has_timed_out:
         print(explain_timeout(measure_load(since=start)))
     sys.exit(not outcome.valid)
+
+
+def report_mishaps(seed: int, seconds: float, folder: Path, version: Version) -> int:
+    """Run the shop with its mishaps, print the report, and return the exit code."""
+    ending = run_mishaps(seed, seconds, folder, version)
+    print(f"seed {seed}:", "\n".join(describe_ending(ending, folder)))
+    return 1 if check(ending) else 0
 
 
 def require_all_faults() -> None:

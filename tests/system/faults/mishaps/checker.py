@@ -1,0 +1,216 @@
+"""What must be true after the mishaps. It reads the databases, the dead letters, and what the handlers have noted.
+
+effect-missing, effect-doubled   each effect of a stored order is in the databases once
+effect-unexpected                and there is no other
+order-lost                       an order that the web server has confirmed is stored
+out-of-order                     the effects for one customer are in the order of the orders
+good-dead-letter                 only the orders on which a service always fails are dead letters,
+dead-letter-missing, -doubled    and each of them is one
+attempt-used                     a good event is always in its first attempt
+partition-taken, job-taken       work moves only when a process of its service starts, stops or is killed
+slow-takeover                    the work of a killed process continues within 5 s
+needs-person                     no process ends by itself, fails to get ready or to stop; the repair succeeds
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from tests.system.faults.mishaps.shop import CUSTOMERS, is_declined, is_unbillable, is_unmailable
+
+TAKEOVER_S = 5.0
+REBALANCE_S = 20.0
+"""For so long after a process has come or gone, the partitions of its service may move."""
+ORDERED_EFFECTS = ("billed", "noted", "shipped", "mailed")
+
+Op = dict[str, Any]
+
+
+class Anomaly(NamedTuple):
+    """Something that must not happen."""
+
+    kind: str
+    detail: str
+
+
+@dataclass(frozen=True)
+class Ending:
+    """What a run has left: its history, the orders that have had each effect, and those in each dead-letter topic."""
+
+    history: list[Op]
+    effects: dict[str, list[int]]
+    dead_letters: dict[str, list[int]]
+
+    def select(self, f: str, *types: str) -> list[Op]:
+        return [op for op in self.history if op["f"] == f and op["type"] in types]
+
+
+def check(ending: Ending) -> list[Anomaly]:
+    """Return all anomalies of a run."""
+    checks = (
+        check_effects,
+        check_order,
+        check_dead_letters,
+        check_attempts,
+        check_partitions,
+        check_jobs,
+        check_takeovers,
+        check_processes,
+    )
+    return [anomaly for find_anomalies in checks for anomaly in find_anomalies(ending)]
+
+
+def expect_effects(effects: dict[str, list[int]]) -> dict[str, set[int]]:
+    """Return the orders that must have each effect, given those that the web server has stored."""
+    placed = set(effects.get("placed", ()))
+    charged = set(effects.get("charged", ()))
+    billed = {order for order in placed if not is_unbillable(order)}
+    paid = {order for order in billed if not is_declined(order)}
+    return {
+        "placed": placed,
+        "charged": charged,
+        "booked": charged,
+        "billed": billed,
+        "noted": billed,
+        "mailed": {order for order in billed if not is_unmailable(order)},
+        "shipped": paid,
+        "labelled": paid,
+    }
+
+
+def check_effects(ending: Ending) -> Iterator[Anomaly]:
+    expected = expect_effects(ending.effects)
+    for name, orders in expected.items():
+        counts = Counter(ending.effects.get(name, ()))
+        for order in sorted(orders - counts.keys()):
+            yield Anomaly("effect-missing", f"order {order} is not {name}")
+        for order, count in counts.items():
+            if order not in orders:
+                yield Anomaly("effect-unexpected", f"order {order} is {name}")
+            elif count > 1:
+                yield Anomaly("effect-doubled", f"order {order} is {name} {count} times")
+    for op in ending.select("order", "ok"):
+        if op["order"] not in expected["placed"]:
+            yield Anomaly("order-lost", f"order {op['order']} was confirmed")
+
+
+def check_order(ending: Ending) -> Iterator[Anomaly]:
+    for name in ORDERED_EFFECTS:
+        latest_by_customer: dict[int, int] = {}
+        for order in ending.effects.get(name, ()):
+            latest = latest_by_customer.get(order % CUSTOMERS, 0)
+            if order < latest:
+                yield Anomaly("out-of-order", f"order {order} is {name} after order {latest}")
+            latest_by_customer[order % CUSTOMERS] = max(order, latest)
+
+
+def check_dead_letters(ending: Ending) -> Iterator[Anomaly]:
+    placed = set(ending.effects.get("placed", ()))
+    for name, orders in ending.dead_letters.items():
+        bad_orders = {order for order in placed if is_bad(name, order)}
+        counts = Counter(orders)
+        for order in sorted(bad_orders - counts.keys()):
+            yield Anomaly("dead-letter-missing", f"order {order} is not in {name}.dlq")
+        for order, count in counts.items():
+            if order not in bad_orders:
+                yield Anomaly("good-dead-letter", f"order {order} is in {name}.dlq")
+            elif count > 1 and not was_killed(ending, name):  # it can die between the dead letter and the commit
+                yield Anomaly("dead-letter-doubled", f"order {order} is in {name}.dlq {count} times")
+
+
+def check_attempts(ending: Ending) -> Iterator[Anomaly]:
+    for op in ending.select("call", "invoke"):
+        if op["attempt"] > 1 and not is_bad(get_service(op["by"]), op["order"]):
+            yield Anomaly("attempt-used", f"{op['by']} has order {op['order']} in attempt {op['attempt']}")
+
+
+def check_partitions(ending: Ending) -> Iterator[Anomaly]:
+    changes = ending.select("process", "start", "stop", "kill", "exit")
+    last_calls: dict[tuple[str, str], Op] = {}
+    for call in list_first_attempts(ending):
+        service = get_service(call["by"])
+        last_call = last_calls.get((service, call["log"]), call)
+        last_calls[service, call["log"]] = call
+        if last_call["by"] == call["by"]:
+            continue
+        change_times = [op["at"] for op in changes if get_service(op["process"]) == service]
+        if not any(last_call["at"] - REBALANCE_S < at < call["at"] for at in change_times):
+            detail = f"{call['log']} went from {last_call['by']} to {call['by']} at {call['at']}"
+            yield Anomaly("partition-taken", detail)
+
+
+def check_jobs(ending: Ending) -> Iterator[Anomaly]:
+    ends = {op["process"]: op["at"] for op in ending.select("process", "stop", "kill", "exit")}
+    holders: dict[int, str] = {}
+    for op in ending.select("job", "invoke", "fail"):
+        holder = holders.pop(op["order"], None)
+        if op["type"] == "fail":
+            continue
+        holders[op["order"]] = op["by"]
+        if holder not in (None, op["by"]) and op["at"] < ends.get(holder, math.inf):
+            yield Anomaly("job-taken", f"the job of order {op['order']} went from {holder} to {op['by']} at {op['at']}")
+
+
+def check_takeovers(ending: Ending) -> Iterator[Anomaly]:
+    for work, seconds in measure_takeovers(ending).items():
+        if seconds > TAKEOVER_S:
+            yield Anomaly("slow-takeover", f"{work} waited for {seconds:.1f} s")
+
+
+def check_processes(ending: Ending) -> Iterator[Anomaly]:
+    for op in ending.select("process", "exit", "unready", "hang"):
+        yield Anomaly("needs-person", f"{op['process']}: {op['type']} at {op['at']}")
+    for op in ending.select("repair", "fail"):
+        yield Anomaly("needs-person", f"the repair has failed: {op['output'].strip()}")
+
+
+def measure_takeovers(ending: Ending) -> dict[str, float]:
+    """Return how long each partition and each running job of a killed process has waited for a living one."""
+    calls = list_first_attempts(ending)
+    jobs = ending.select("job", "invoke", "ok", "fail")
+    waits_s = {}
+    for kill in ending.select("process", "kill"):
+        if not kill["is_timed"]:
+            continue
+        victim = kill["process"]
+        since_s = find_successor_time(ending, kill)
+        own_calls = [call for call in calls if get_service(call["by"]) == get_service(victim)]
+        for ops, field, noun in ((own_calls, "log", "partition"), (jobs, "order", "the job of order")):
+            last_ops = {op[field]: op for op in ops if op["at"] <= kill["at"]}
+            for work, last_op in last_ops.items():
+                if last_op["by"] == victim and last_op["type"] == "invoke":
+                    later_times = (op["at"] for op in ops if op["at"] > kill["at"] and op[field] == work)
+                    waits_s[f"{noun} {work} of {victim}"] = next(later_times, math.inf) - since_s
+    return waits_s
+
+
+def find_successor_time(ending: Ending, kill: Op) -> float:
+    """Return from when on a process could take the work of a killed one: at once, or when the next one has begun."""
+    ends = {op["process"]: op["at"] for op in ending.select("process", "stop", "kill", "exit")}
+    for begin in ending.select("process", "begin"):
+        survives = ends.get(begin["by"], math.inf) > kill["at"] + TAKEOVER_S
+        if survives and get_service(begin["by"]) == get_service(kill["process"]):
+            return max(begin["at"], kill["at"])
+    return kill["at"]
+
+
+def list_first_attempts(ending: Ending) -> list[Op]:
+    """Return the calls of handlers without retries, whose topics can belong to another process."""
+    return [op for op in ending.select("call", "invoke") if op["attempt"] == 1]
+
+
+def is_bad(service: str, order: int) -> bool:
+    """Whether a service always fails on an order."""
+    return (service == "billing" and is_unbillable(order)) or (service == "mails" and is_unmailable(order))
+
+
+def was_killed(ending: Ending, service: str) -> bool:
+    return any(get_service(op["process"]) == service for op in ending.select("process", "kill"))
+
+
+def get_service(process: str) -> str:
+    return process.partition("-")[0]
