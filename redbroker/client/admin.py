@@ -151,7 +151,7 @@ class Admin:
             if not self._shared:
                 await stack.enter_async_context(self._connection)
             # Called only to do its slow imports now, and to raise if a shared connection is closed.
-            _make_cluster(self._connection)
+            make_cluster(self._connection)
             self._stack = stack.pop_all()
         return self
 
@@ -392,7 +392,7 @@ class Admin:
         """Return the access to the cluster for one call. Raises RuntimeError if this client is not open."""
         if self._stack is None:
             raise RuntimeError("This admin client is not open: use it inside `async with`.")
-        return _make_cluster(self._connection)
+        return make_cluster(self._connection)
 
     @contextlib.asynccontextmanager
     async def _use_cluster(self) -> AsyncIterator[OverRedis | ThroughEngine]:
@@ -415,7 +415,7 @@ class Admin:
             raise
 
 
-def _make_cluster(connection: Connection) -> OverRedis | ThroughEngine:
+def make_cluster(connection: Connection) -> OverRedis | ThroughEngine:
     """Return the access to the cluster that fits the connection: over Redis, through workers, or on Apache Kafka.
 
     The returned object caches the topics that it has read, so each call of the admin client makes a new one.

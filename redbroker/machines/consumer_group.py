@@ -50,6 +50,7 @@ from redbroker.machines.reconciliation import (
     advance,
     revoke_unsubscribed,
 )
+from redbroker.machines.reservation import Reserve, reserve
 from redbroker.machines.subscriptions import compile_pattern
 
 if TYPE_CHECKING:
@@ -104,7 +105,7 @@ class ConsumerHeartbeat:
         return self.member_epoch == JOIN or has_all_fields
 
 
-Event = ConsumerHeartbeat | Refresh | Expire | Tick
+Event = ConsumerHeartbeat | Reserve | Refresh | Expire | Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -215,6 +216,8 @@ def apply_event(group: Any, event: Event, now_ms: int, settings: Settings, conte
             case ConsumerHeartbeat():
                 member = find_sender(configured_group, event)
                 return apply_heartbeat(configured_group, member, event, now_ms, context)
+            case Reserve():
+                return reserve(configured_group, event, context)
             case Refresh() if group is not None:
                 return Step(update_topics(configured_group, context))
             case Expire() if group is not None:

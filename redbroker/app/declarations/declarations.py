@@ -71,6 +71,13 @@ class Declarations:
         group = subscription.group
         if any((other.topic, other.group) == (topic, group) for other in self.subscriptions):
             raise ValueError(f"Group {group!r} has a handler for topic {topic.name!r} already. Fix: use another group.")
+        for other in self.subscriptions:
+            shared_names = set(other.group_names) & set(subscription.group_names)
+            if other.topic == topic and shared_names:
+                raise ValueError(
+                    f"The groups {other.group!r} and {group!r} would both continue the work of {min(shared_names)!r} in"
+                    f" {topic.name}. Fix: remove formerly from one that is meant as a new group."
+                )
         self.subscriptions.append(subscription)
 
     def check_not_running(self, addition: str, fix: str) -> None:

@@ -306,6 +306,7 @@ class TypedTopic(Generic[K, V]):
         self,
         *,
         group: str,
+        formerly: str | None = None,
         parallel_by_key: int = 1,
         concurrency: int | None = None,
         timeout_s: Duration | None = None,
@@ -331,6 +332,9 @@ class TypedTopic(Generic[K, V]):
         The handler is called with the value of each record, and with a `Context` if it has a parameter for one.
 
         group            the consumer group. Its processes share the partitions; each group gets every record
+        formerly         the last name of the group, after you have changed `group`. It takes over the offsets, retries,
+                         dead letters and inbox rows of that name, as soon as no process reads this topic under it.
+                         See docs/guides/groups.md
         parallel_by_key  handlers that run at once per partition, in order per key. 1: the partition is in order,
                          except for retries
         concurrency      handlers that run at once over all partitions of this process. Default: 16, or
@@ -383,6 +387,7 @@ class TypedTopic(Generic[K, V]):
           the process, they run one at a time, and only then does `delivery_limit` count.
         """
         options = SubscribeOptions(
+            formerly=formerly,
             parallel_by_key=parallel_by_key,
             concurrency=concurrency,
             timeout_s=timeout_s,

@@ -9,9 +9,9 @@ from typing import TYPE_CHECKING
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.engine.groups.renames import find_new_name
 
 if TYPE_CHECKING:
+    from redbroker.engine.groups.renames import Rename
     from redbroker.engine.interface import ClientEngine
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.handlers.runner"))
@@ -20,11 +20,13 @@ LOOKUP_S = 5.0
 """The longest that this delays the start."""
 
 
-async def load_earlier_names(engine: ClientEngine, topic: str, group: str) -> list[str]:
+async def load_earlier_names(engine: ClientEngine, topic: str, group: str, formerly: str | None) -> list[str]:
     """Return the names under which a group has read a topic before. Log a warning if `group` is such a name itself.
 
-    Call this before the group is joined, because a member ends the rename of its group. After an error, there are none.
+    Call this before the group is joined, because a member ends the rename of its group. After an error, only
+    `formerly` is known.
     """
+    declared_names = [] if formerly is None else [formerly]
     try:
         async with timeout(LOOKUP_S):
             renames = await engine.load_renames()
@@ -35,9 +37,29 @@ async def load_earlier_names(engine: ClientEngine, topic: str, group: str) -> li
             group,
             error,
         )
-        return []
-    new_name = find_new_name(renames, group, topic)
-    if new_name is not None:
+        return declared_names
+    own_rename = next((rename for rename in renames if (rename["old"], rename["topic"]) == (group, topic)), None)
+    if own_rename is not None and own_rename["new"] not in (group, formerly):
+        _warn_of_old_name(own_rename)
+    names = [rename["old"] for rename in renames if (rename["new"], rename["topic"]) == (group, topic)]
+    return [name for name in dict.fromkeys([*declared_names, *names]) if name != group]
+
+
+def _warn_of_old_name(rename: Rename) -> None:
+    group = rename["old"]
+    topic = rename["topic"]
+    new_name = rename["new"]
+    if rename.get("in_code"):
+        log.warning(
+            "Group %r was renamed to %s with formerly=. It gets no records of %s while that group reserves the name,"
+            " and then continues where that has stopped. If this is a rollback, add formerly=%r to get the waiting"
+            " retries back, too.",
+            group,
+            repr(new_name) if new_name else "another group",
+            topic,
+            new_name or "ITS_NAME",
+        )
+    else:
         log.warning(
             "Group %r was renamed to %s, which continues its work in %s. This service ends the rename, and both groups"
             " handle each record. Fix: stop it, and start it with the new name. To roll back instead, stop the"
@@ -48,4 +70,3 @@ async def load_earlier_names(engine: ClientEngine, topic: str, group: str) -> li
             shlex.quote(new_name or "NEW_NAME"),
             shlex.quote(group),
         )
-    return [rename["old"] for rename in renames if (rename["new"], rename["topic"]) == (group, topic)]

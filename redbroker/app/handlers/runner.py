@@ -30,11 +30,10 @@ from redbroker.app.handlers.batch_processor import BatchProcessor
 from redbroker.app.handlers.commits import NO_OFFSET, SubscriptionCommits
 from redbroker.app.handlers.deleted_topics import DeletedTopics
 from redbroker.app.handlers.finished_retries import FinishedRetries
+from redbroker.app.handlers.group_start import GroupStart
 from redbroker.app.handlers.keyed_executor import KeyedExecutor
-from redbroker.app.handlers.new_group import log_if_group_is_new
 from redbroker.app.handlers.ordered_executor import AHEAD_RECORDS_MAX, OrderedExecutor
 from redbroker.app.handlers.processor import RecordProcessor
-from redbroker.app.handlers.renamed_group import load_earlier_names
 from redbroker.app.handlers.skipped_events import SkippedEvents
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import History, parse_history
@@ -153,6 +152,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self._deleted_topics = DeletedTopics(
             self.name, topic, self._connection.engine.topics, self.consumer, self._find_unfinished_offset
         )
+        self._group_start = GroupStart(subscription, self._connection, self.consumer, self._clock)
         self._run_task: asyncio.Task[Any] | None = None
         self._schema_waits = SchemaWaits()
         self._polling = False  # during a poll, all records of earlier polls have reached the executor
@@ -257,6 +257,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             "skipped": counts.skipped + sum(self.consumer.skipped().values()),
             "unhandled": counts.unhandled,
             "inbox_skipped": counts.inbox_skipped,
+            **self._group_start.describe_wait(),
         }
 
     def list_due_steps(self) -> list[DueStep]:
@@ -336,13 +337,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
         """Handle records until this task is cancelled. Raises the error that stops the subscription."""
         self._run_task = asyncio.current_task()
         CURRENT_WAITS.set(self._schema_waits)
-        await log_if_group_is_new(
-            self._connection.engine, self.subscription.topic.name, self.consumer.config, self._clock.now_ms()
-        )
-        self.subscription.earlier_groups = await load_earlier_names(
-            self._connection.engine, self.subscription.topic.name, self.subscription.group
-        )
-        await super().run()
+        async with self._group_start.prepare():
+            await super().run()
 
     def _start_tasks(self) -> list[asyncio.Task[None]]:
         """Subscribe, and start the tasks that read, commit, delete finished retries, and watch for problems."""
@@ -355,6 +351,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             self.executor.wait_for_failure(),
             self._finished_retries.run(),
             self._deleted_topics.run(),
+            *self._group_start.list_watches(),
         )
         return [self._supervisor.start(loop) for loop in loops]
 

@@ -36,6 +36,7 @@ class CommonOptions(TypedDict, total=False):
     because they change the type of the handler, so the overloads of `subscribe` name them.
     """
 
+    formerly: str | None
     parallel_by_key: int
     concurrency: int | None
     timeout_s: Duration | None
@@ -78,6 +79,8 @@ class Subscription:
         self.group = group
         self.earlier_groups: list[str] = []
         """The names of the group before its renames, for inboxes. The runner loads them at its start."""
+        self.reserved_group: str | None = None
+        """The former name, while it may continue after a rollback. An inbox then records events for it, too."""
         self.handler = handler
         self.options = options
         self.settings = settings
@@ -107,6 +110,10 @@ class Subscription:
         if not isinstance(self.group, str):
             raise TypeError(f'group = {self.group!r} is wrong: it is a string, as in group="billing".')
         check_group_id(self.group)
+        if (formerly := self.options["formerly"]) is not None:
+            if not isinstance(formerly, str):
+                raise TypeError(f'formerly = {formerly!r} is wrong: it is the last name, as in formerly="billing".')
+            check_group_id(formerly)
         for argument, topic in (("dlq", self.dlq), ("to", self.options["to"])):
             if topic:
                 check_topic_argument(argument, topic)
@@ -221,6 +228,17 @@ class Subscription:
     def dlq(self) -> str | None:
         """The name of the dead-letter topic, if there is one."""
         return self.options["dlq"]
+
+    @property
+    def formerly(self) -> str | None:
+        """The last name of the group, if it has had another one."""
+        formerly = self.options["formerly"]
+        return None if formerly == self.group else formerly  # they are equal if a setting chooses the name
+
+    @property
+    def group_names(self) -> list[str]:
+        """The name of the group, and its former one."""
+        return [self.group] if self.formerly is None else [self.group, self.formerly]
 
     @property
     def functions(self) -> Mapping[Any, Callable[..., Any]]:

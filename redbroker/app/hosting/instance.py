@@ -301,7 +301,9 @@ class Instance:
             for queue in declared.queues.values():
                 await wait_for(queue.begin)
             with contextlib.suppress(KafkaError):  # no reason to stop: the check only logs warnings
-                subscribed = [(subscription.topic.name, subscription.group) for subscription in declared.subscriptions]
+                subscribed = []
+            for subscription in declared.subscriptions:
+                subscribed += [(subscription.topic.name, group) for group in subscription.group_names]
                 await warn_of_orphaned_retries(self.connection.engine, subscribed)
             self.on_prepared()
         sender.late_start = None

@@ -116,14 +116,17 @@ class Inbox:
             # The usual row is stored as well, so that the event stays known when `replay` is removed.
             sql = INSERT_FOR_REPLAY
             arguments = [_hash(identity), self._keep_ms, *arguments]
-        if earlier_ids := self._make_earlier_row_ids(event):
+        earlier_ids, reserved_ids = self._make_earlier_row_ids(event)
+        for reserved_id in reserved_ids:  # with this row, the former name skips the event after a rollback
+            arguments += [reserved_id, self._keep_ms]
+        if earlier_ids:
             sql, arguments = _build_insert_unless_known(arguments, earlier_ids)
         if is_shared:
             sql += ON_SHARED_INBOX
         call = CURRENT_CALL.get()
 
         def is_inserted(rows: list[Any]) -> bool:
-            is_new = any(inserted_id == row_id for (inserted_id,) in rows)
+            is_new = {row_id, *reserved_ids} <= {inserted_id for (inserted_id,) in rows}
             if not is_new:
                 self._count_skip(event, call, calls_is_new=not is_shared)
             elif isinstance(event, BatchRecord):
@@ -136,22 +139,27 @@ class Inbox:
 
     def _forget_event(self, db: Any, event: Context) -> None:
         """Delete the row that makes an event known, in the synchronous transaction that has just recorded it."""
-        row_id = self._make_row_id(_identify(event, self._declared))
-        self._database.run_in_transaction(db, bool, FORGET + ON_SHARED_INBOX, row_id)
+        _, reserved_ids = self._make_earlier_row_ids(event)
+        for row_id in (self._make_row_id(_identify(event, self._declared)), *reserved_ids):
+            self._database.run_in_transaction(db, bool, FORGET + ON_SHARED_INBOX, row_id)
 
     def _make_row_id(self, identity: bytes) -> str:
         """Return the id of the row that decides whether an event is new. A replay has rows of its own."""
         return _hash(identity if self._replay is None else identity + self._replay.encode())
 
-    def _make_earlier_row_ids(self, event: Context | BatchRecord | Job) -> list[str]:
-        """Return the ids that the row of an event has if the group has handled it before a rename."""
+    def _make_earlier_row_ids(self, event: Context | BatchRecord | Job) -> tuple[list[str], list[str]]:
+        """Return the ids of an event's row under the earlier names of its group: all, and that of a reserved name."""
         if isinstance(event, Job):
-            return []
-        names: list[str] = []
+            return [], []
+        ids_by_name: dict[str, str] = {}
+        reserved_name = None
         for subscription in self._declared.subscriptions:
             if (subscription.topic.name, subscription.group) == (event._topic, _get_group(event)):
-                names = subscription.earlier_groups
-        return [self._make_row_id(_identify(event, self._declared, earlier_group=name)) for name in names]
+                reserved_name = subscription.reserved_group
+                for name in subscription.earlier_groups:
+                    ids_by_name[name] = self._make_row_id(_identify(event, self._declared, earlier_group=name))
+        reserved_ids = [row_id for name, row_id in ids_by_name.items() if name == reserved_name]
+        return list(ids_by_name.values()), reserved_ids
 
     def _count_skip(self, event: Context | BatchRecord | Job, call: HandlerCall | None, *, calls_is_new: bool) -> None:
         """Count a repeated event for the subscription or queue that runs, and log the first one.

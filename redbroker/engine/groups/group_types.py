@@ -274,7 +274,7 @@ GROUP_TYPES = {
         member_to_json=member_to_json,
         owners=ConsumerGroup.describe_owners,
         subscribed=ConsumerGroup.is_subscribed,
-        events=("ConsumerHeartbeat",),
+        events=("ConsumerHeartbeat", "Reserve"),
         converts=("classic",),
     ),
     "share": GroupType(

@@ -164,7 +164,13 @@ class Offsets:
         return fetched
 
     async def move(
-        self, name: str, commits: Sequence[Commit], expected_entries: Sequence[bytes], *, mirrored: bool = False
+        self,
+        name: str,
+        commits: Sequence[Commit],
+        expected_entries: Sequence[bytes],
+        *,
+        mirrored: bool = False,
+        despite_members: bool = False,
     ) -> TopicPartition | None:
         """Store offsets for a group without members, if its stored entries are still the expected ones.
 
@@ -172,9 +178,10 @@ class Offsets:
         has changed, nothing is stored, and its partition is returned. Otherwise the result is None. Raises
         NON_EMPTY_GROUP.
 
-        With `mirrored`, the new entries are marked as copied from Kafka by a mirror.
+        With `mirrored`, the new entries are marked as copied from Kafka by a mirror. With `despite_members`, the group
+        may have members: the caller knows that they do not read these partitions.
         """
-        args: list[bytes] = []
+        args: list[bytes | int] = [int(despite_members)]
         for commit, expected_entry in zip(commits, expected_entries, strict=True):
             partition_field, before_time, after_time = self._encode_commit(commit)
             if mirrored:

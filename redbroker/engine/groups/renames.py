@@ -3,13 +3,17 @@
 A rename outlives the old group, because dead letters and the rows of inboxes keep its name. It ends for good when the
 old name gets a member or moves from the copied offsets, or when the group with the newest name is deleted. An ended one
 stays stored while its new group exists, because its offsets say which records that group has never read.
+
+The option `formerly=` renames a group in one topic, and stores a *link* in the same hash. A link holds while all
+offsets of the old name in that topic are marked as `FOLLOWS`, so that name may have members. To 0.9, which reads each
+field of the hash, a link looks like a rename that has ended.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, NamedTuple, TypedDict
+from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, TypedDict
 
 import orjson
 
@@ -19,14 +23,17 @@ from redbroker.engine.keys import MetaKeys
 from redbroker.engine.storage import parse_hash
 from redbroker.machines.assigned_group import AssignedGroup
 from redbroker.machines.classic_types import ClassicGroup
+from redbroker.machines.reservation import is_placeholder
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.groups import Groups
-    from redbroker.engine.groups.offsets import Offsets
+    from redbroker.engine.groups.offsets import Committed, Offsets
     from redbroker.engine.storage import Storage
     from redbroker.machines.group import Group
 
 RENAMES_MAX = 1_000
+FOLLOWS = "renamed"
+"""Begins the metadata of an offset that the old name has not committed itself: it is a copy from the new name."""
 
 
 class Rename(TypedDict):
@@ -35,6 +42,19 @@ class Rename(TypedDict):
     old: str
     new: str
     topic: str
+    in_code: NotRequired[bool]
+    """True if `formerly=` has renamed `old`."""
+
+
+class Link(NamedTuple):
+    """The next name of a group in one topic. `since_ms` is when `formerly=` has taken over, or None for the command."""
+
+    new: str
+    since_ms: int | None = None
+
+
+Links = dict[tuple[str, str], Link]
+"""Links by the old name and the topic."""
 
 
 class _Entry(NamedTuple):
@@ -47,6 +67,11 @@ class _Entry(NamedTuple):
     @property
     def topics(self) -> set[str]:
         return {partition.topic for partition in self.offsets}
+
+
+def is_copied(commit: Committed) -> bool:
+    """Return whether an offset of a former name is a copy from the new name."""
+    return commit.metadata.partition(" ")[0] == FOLLOWS
 
 
 def find_new_name(renames: Iterable[Rename], group: str, topic: str) -> str | None:
@@ -65,14 +90,22 @@ class Renames:
 
     async def load(self) -> list[Rename]:
         """Return the renames that hold, each with the newest name of its group."""
-        stored = await self._load_entries()
+        stored, stored_links = await self._load_all()
         have_ended = await asyncio.gather(*(self._has_run_again(old, entry) for old, entry in stored.items()))
-        entries = {old: stored[old] for old, has_ended in zip(stored, have_ended, strict=True) if not has_ended}
-        renames = [
-            Rename(old=old, new=_follow(entries, old, topic), topic=topic)
-            for old in sorted(entries)
-            for topic in sorted(entries[old].topics)
-        ]
+        links: Links = {}
+        for (old, entry), has_ended in zip(stored.items(), have_ended, strict=True):
+            if not has_ended:
+                links |= {(old, topic): Link(entry.new) for topic in entry.topics}
+        are_following = await asyncio.gather(*(self._is_following(*key) for key in stored_links))
+        for (key, link), is_following in zip(stored_links.items(), are_following, strict=True):
+            if is_following:
+                links[key] = link
+        renames = []
+        for (old, topic), link in sorted(links.items()):
+            rename = Rename(old=old, new=_follow(links, old, topic), topic=topic)
+            if link.since_ms is not None:
+                rename["in_code"] = True
+            renames.append(rename)
         new_names = list({rename["new"] for rename in renames})
         groups = await asyncio.gather(*map(self._groups.get, new_names))
         existing_names = {name for name, group in zip(new_names, groups, strict=True) if group is not None}
@@ -81,10 +114,31 @@ class Renames:
     async def load_skipped_ends(self, group: str) -> dict[TopicPartition, int]:
         """Return the offsets at which a group began because of a rename that has ended."""
         ends: dict[TopicPartition, int] = {}
-        for old, entry in (await self._load_entries()).items():
+        entries, _ = await self._load_all()
+        for old, entry in entries.items():
             if entry.new == group and await self._has_run_again(old, entry):
                 ends.update(entry.offsets)
         return ends
+
+    async def find_link(self, old: str, topic: str) -> Link | None:
+        """Return the next name of a group in a topic, or None if no such rename holds. That group may be deleted."""
+        link_value = await self._storage.call(self._key, "HGET", self._key, _format_link_field(old, topic))
+        if link_value and await self._is_following(old, topic):
+            return _parse_link(orjson.loads(link_value))
+        entry_value = await self._storage.call(self._key, "HGET", self._key, old)
+        if not entry_value:
+            return None
+        entry = _parse_entry(orjson.loads(entry_value))
+        holds = topic in entry.topics and not await self._has_run_again(old, entry)
+        return Link(entry.new) if holds else None
+
+    async def store_link(self, old: str, new: str, topic: str, *, since_ms: int) -> None:
+        """Store that `new` continues for `old` in one topic."""
+        await self._require_room()
+        ended_rename = {"to": new, "offsets": [], "epoch": 0, "ended": True}
+        value = orjson.dumps({**ended_rename, "from": old, "topic": topic, "since_ms": since_ms})
+        await self._storage.call(self._key, "HSET", self._key, _format_link_field(old, topic), value)
+        await self._delete_link(new, topic)  # a group can get an earlier name back
 
     async def store(self, old: str, new: str) -> None:
         """Store that `new` continues for `old`, in the topics in which both have the same offsets. Raises if none.
@@ -102,11 +156,11 @@ class Renames:
             raise KafkaError(
                 ErrorCode.INVALID_REQUEST, f"Group {new} lacks the offsets of {old}. Fix: rename it again."
             )
-        if await self.forget_ended() >= RENAMES_MAX:
-            message = f"{RENAMES_MAX} renames are stored. Fix: delete renamed groups that you no longer need."
-            raise KafkaError(ErrorCode.POLICY_VIOLATION, message)
+        await self._require_room()
         await self._store_entry(old, _Entry(new, offsets, _get_epoch(await self._groups.get(old))))
         await self._storage.call(self._key, "HDEL", self._key, new)  # a group can get an earlier name back
+        for topic in {partition.topic for partition in offsets}:
+            await self._delete_link(new, topic)
 
     async def forget_ended(self) -> int:
         """Store which renames have ended, delete those without a new group, and return how many remain.
@@ -114,11 +168,17 @@ class Renames:
         Call this before and after groups are deleted. Otherwise a rename would hold again when the old group has lost
         its newer offsets, or when an unrelated group gets the new name.
         """
-        stored = await self._load_entries()
-        if not stored:
+        stored, links = await self._load_all()
+        if not stored and not links:
             return 0
-        old_names = {rename["old"] for rename in await self.load()}
-        remaining_count = len(stored)
+        renames = await self.load()
+        remaining_count = len(stored) + len(links)
+        for old, topic in links:
+            # Just after it is stored, a link does not hold yet. It then has a placeholder in the old group.
+            if find_new_name(renames, old, topic) is None and not await self._is_reserved(old):
+                await self._delete_link(old, topic)
+                remaining_count -= 1
+        old_names = {rename["old"] for rename in renames if "in_code" not in rename}
         for old, entry in stored.items():
             if old in old_names:
                 if entry.epoch and await self._groups.get(old) is None:
@@ -135,13 +195,34 @@ class Renames:
         fields = {"to": entry.new, "offsets": offsets, "epoch": entry.epoch, "ended": entry.has_ended}
         await self._storage.call(self._key, "HSET", self._key, old, orjson.dumps(fields))
 
-    async def _load_entries(self) -> dict[str, _Entry]:
+    async def _require_room(self) -> None:
+        if await self.forget_ended() >= RENAMES_MAX:
+            message = f"{RENAMES_MAX} renames are stored. Fix: delete renamed groups that you no longer need."
+            raise KafkaError(ErrorCode.POLICY_VIOLATION, message)
+
+    async def _delete_link(self, old: str, topic: str) -> None:
+        await self._storage.call(self._key, "HDEL", self._key, _format_link_field(old, topic))
+
+    async def _load_all(self) -> tuple[dict[str, _Entry], Links]:
+        """Return all that is stored: the renames of the command by the old name, and the links."""
         entries = {}
-        for old, value in parse_hash(await self._storage.call(self._key, "HGETALL", self._key)).items():
+        links = {}
+        for name, value in parse_hash(await self._storage.call(self._key, "HGETALL", self._key)).items():
             fields = orjson.loads(value)
-            offsets = {TopicPartition(topic, partition): offset for topic, partition, offset in fields["offsets"]}
-            entries[old] = _Entry(fields["to"], offsets, fields["epoch"], fields["ended"])
-        return entries
+            if "from" in fields:
+                links[fields["from"], fields["topic"]] = _parse_link(fields)
+            else:
+                entries[name] = _parse_entry(fields)
+        return entries, links
+
+    async def _is_following(self, old: str, topic: str) -> bool:
+        """Return whether a group has committed nothing in a topic since its new name has taken over."""
+        commits = await self._offsets.fetch(old)
+        return all(is_copied(commit) for partition, commit in commits.items() if partition.topic == topic)
+
+    async def _is_reserved(self, name: str) -> bool:
+        group = await self._groups.get(name)
+        return group is not None and any(map(is_placeholder, group.members))
 
     async def _has_run_again(self, old: str, entry: _Entry) -> bool:
         """Return whether a renamed group has had members since its rename, or has other offsets than it had then."""
@@ -165,10 +246,23 @@ def _get_epoch(group: Group | None) -> int:
     return group.epoch if isinstance(group, AssignedGroup) else 0
 
 
-def _follow(entries: Mapping[str, _Entry], name: str, topic: str) -> str:
+def _format_link_field(old: str, topic: str) -> str:
+    return f"{topic}\0{old}"
+
+
+def _parse_link(fields: Mapping[str, Any]) -> Link:
+    return Link(fields["to"], fields["since_ms"])
+
+
+def _parse_entry(fields: Mapping[str, Any]) -> _Entry:
+    offsets = {TopicPartition(topic, partition): offset for topic, partition, offset in fields["offsets"]}
+    return _Entry(fields["to"], offsets, fields["epoch"], fields["ended"])
+
+
+def _follow(links: Links, name: str, topic: str) -> str:
     """Return the last name in a series of renames."""
-    for _ in entries:  # a limit, because two renames at the same time can form a circle
-        if name not in entries or topic not in entries[name].topics:
+    for _ in links:  # a limit, because two renames at the same time can form a circle
+        if (name, topic) not in links:
             break
-        name = entries[name].new
+        name = links[name, topic].new
     return name

@@ -1,5 +1,7 @@
 -- move_offsets: replaces committed offsets, unless a group has members or one of the offsets has changed.
 --
+-- With `despite_members`, the group may have members.
+--
 -- `known_entry` is the entry that the caller has read, or empty. If an entry has changed, nothing is stored, and
 -- `changed` is its partition. An entry that an earlier attempt of the same call has stored counts as unchanged.
 --
@@ -7,6 +9,7 @@
 -- had no value and no offsets; then the caller adds it to the list of groups.
 --
 -- KEYS     head offsets
+-- ARGV     despite_members:int
 -- REST     partition known_entry before after
 -- RETURNS  changed is_new_group
 -- ERRORS   NON_EMPTY_GROUP GROUP_ID_NOT_FOUND
@@ -16,7 +19,7 @@ local group_type, phase = unpack(redis.call('HMGET', head, 'type', 'phase'))
 if group_type == 'share' then
   return reject('GROUP_ID_NOT_FOUND', 'a share group has no committed offsets')
 end
-if group_type and phase ~= 'Empty' then
+if group_type and phase ~= 'Empty' and despite_members == 0 then
   return reject('NON_EMPTY_GROUP', 'the group has members')
 end
 

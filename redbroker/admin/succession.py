@@ -1,0 +1,257 @@
+"""Lets a group continue the work of its former name in one topic: the part of `formerly=` that needs Redis.
+
+Each process of the new name calls `take_over_group` before it joins, and again every few seconds:
+
+    1. reserve the topic in the old group (`machines/reservation.py`). That fails while the old name reads it
+    2. give the new group the offsets at which the old one is ahead
+    3. store the rename
+    4. copy the offsets of the new group back, marked as `FOLLOWS`. After a rollback, the old name continues there
+
+The mark tells a copy from progress of the old name. So step 2 never undoes a reset of the new group, and each step can
+be repeated, by any number of processes at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.admin.reports.applications import get_application_store
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.retry_topics import build_retry_pattern
+from redbroker.base.types import TopicPartition
+from redbroker.engine.groups.group_types import is_subscribed
+from redbroker.engine.groups.maintenance import require_empty
+from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Commit, parse_partition_field
+from redbroker.engine.groups.renames import FOLLOWS, find_new_name, is_copied
+from redbroker.machines.assigned_group import AssignedGroup
+from redbroker.machines.consumer_group import ConsumerHeartbeat
+from redbroker.machines.reconciliation import LEAVE
+from redbroker.machines.reservation import PLACEHOLDER_PREFIX, Reserve, is_placeholder
+from redbroker.machines.skipped_events import read_ledgers
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.machines.group import Group
+
+RESERVED_MS = 7 * 86_400_000
+"""For so long after a rename, the old name is reserved. Then the old group can expire."""
+SESSION_MS_MIN = 30_000
+COPY_ATTEMPTS = 10
+STABLE_POLLS = 20
+STABLE_POLL_S = 0.05
+NOT_RESERVED = 0
+"""The result of `take_over_group` if there is nothing to take over or to reserve."""
+
+
+class Succession(NamedTuple):
+    """One process of the group `new` continues the work of `old` in a topic. `process_id` is unique to its run."""
+
+    old: str
+    new: str
+    topic: str
+    process_id: str
+    host: str
+
+    @property
+    def member_id(self) -> str:
+        """The id of its placeholder in the old group."""
+        return PLACEHOLDER_PREFIX + self.process_id
+
+
+class _Offsets(NamedTuple):
+    """The offsets of a group in one topic."""
+
+    commits: dict[TopicPartition, Commit]
+    """As the other name gets them: their metadata has only the events that the group has skipped."""
+    copied: set[TopicPartition]
+    """The partitions whose offset is marked as `FOLLOWS`."""
+    entries: dict[TopicPartition, bytes]
+    """As they are stored, for compare and set."""
+
+
+async def is_pending(engine: Engine, succession: Succession) -> bool:
+    """Return whether the old name has read the topic, and the new one has not taken that over."""
+    link = await engine.renames.find_link(succession.old, succession.topic)
+    if link is not None and link.new == succession.new:
+        return False
+    return await _has_read(engine, succession, await engine.groups.get(succession.old))
+
+
+async def take_over_group(engine: Engine, succession: Succession) -> int:
+    """Take over the offsets of the old name, and reserve it. Return the placeholder's epoch, or `NOT_RESERVED`.
+
+    Raises NON_EMPTY_GROUP while the old name reads the topic, UNSTABLE_OFFSET_COMMIT while it has an open transaction,
+    and INVALID_REQUEST if its work cannot be taken over.
+    """
+    if not await _needs_reservation(engine, succession):
+        await _remove_placeholder(engine, succession)
+        return NOT_RESERVED
+    event = await _build_event(engine, succession)
+    try:
+        epoch: int = await engine.groups.handle(succession.old, event)
+    except KafkaError as error:
+        if error.code is ErrorCode.NON_EMPTY_GROUP:
+            with suppress(KafkaError):  # it removes killed members, which without workers no other process does
+                await require_empty(engine.groups, engine.settings, succession.old)
+        raise
+    if await _has_open_transaction(engine, succession.old, succession.topic):
+        raise KafkaError(ErrorCode.UNSTABLE_OFFSET_COMMIT, f"Group {succession.old} has an open transaction.")
+    await _align_offsets(engine, succession)
+    return epoch
+
+
+async def release_group(engine: Engine, succession: Succession) -> None:
+    """Copy the last offsets to the old name, and end the reservation of this process. Call it after it has left."""
+    group = await engine.groups.get(succession.old)
+    if group is None or succession.member_id not in group.members:
+        return
+    for _ in range(STABLE_POLLS):  # the last transaction of the process may still be ending
+        if not await _has_open_transaction(engine, succession.new, succession.topic):
+            break
+        await asyncio.sleep(STABLE_POLL_S)
+    await take_over_group(engine, succession)
+    await _remove_placeholder(engine, succession)
+
+
+async def _needs_reservation(engine: Engine, succession: Succession) -> bool:
+    """Return whether the old name has work to take over, or may still come back. Raises if it is no former name."""
+    old, new, topic = succession.old, succession.new, succession.topic
+    group = await engine.groups.get(old)
+    if group is None:
+        return False
+    if succession.member_id not in group.members:
+        if not await _has_read(engine, succession, group):
+            return False
+        await _require_consumer_group(engine, old, group)
+    link = await engine.renames.find_link(old, topic)
+    if link is None:
+        return True
+    if link.new == new:
+        if link.since_ms is None:  # `redbroker group rename` has done it
+            return False
+        return time.time() * 1000 < link.since_ms + RESERVED_MS or _has_readers(group, topic)
+    newest_name = find_new_name(await engine.renames.load(), old, topic)
+    if newest_name in (None, new):  # that group was deleted, or has become this one
+        return newest_name is None
+    raise KafkaError(
+        ErrorCode.INVALID_REQUEST,
+        f"formerly = {old!r} is wrong: another group continues its work in {topic} already. Fix: name that group, which"
+        " was the last name of this one.",
+    )
+
+
+async def _has_read(engine: Engine, succession: Succession, group: Group | None) -> bool:
+    """Return whether the old group has members or offsets in the topic."""
+    if group is None:
+        return False
+    offsets = await _load_offsets(engine, succession.old, succession.topic)
+    return bool(offsets.commits) or _has_readers(group, succession.topic)
+
+
+def _has_readers(group: Group, topic: str) -> bool:
+    if not isinstance(group, AssignedGroup):
+        return bool(group.members) and is_subscribed(group, topic)
+    members = [member for member in group.members.values() if not is_placeholder(member.id)]
+    return any(topic in group.subscribed_names(member) for member in members)
+
+
+async def _require_consumer_group(engine: Engine, name: str, group: Group) -> None:
+    if group.type in ("share", "streams") or await get_application_store(engine).read(name) is not None:
+        raise KafkaError(
+            ErrorCode.INVALID_REQUEST,
+            f"formerly = {name!r} is wrong: that is a queue or a stream application, whose progress is more than"
+            " offsets. Fix: remove formerly.",
+        )
+
+
+async def _build_event(engine: Engine, succession: Succession) -> Reserve:
+    await engine.topics.reload()
+    retry_pattern = re.compile(build_retry_pattern(succession.topic, succession.old))
+    topics = [
+        topic
+        for name, topic in engine.topics.all().items()
+        if name == succession.topic or retry_pattern.fullmatch(name)
+    ]
+    new_session_ms = engine.groups.settings_of(succession.new).group_consumer_session_timeout_ms
+    return Reserve(
+        member_id=succession.member_id,
+        new_name=succession.new,
+        host=succession.host,
+        topics=tuple(sorted(topic.name for topic in topics)),
+        partitions=frozenset((topic.id.hex, index) for topic in topics for index in range(topic.partitions)),
+        session_timeout_ms=max(SESSION_MS_MIN, new_session_ms),
+    )
+
+
+async def _has_open_transaction(engine: Engine, group: str, topic: str) -> bool:
+    """Return whether a transaction may still change an offset of a group in a topic, or in its retry topics."""
+    retry_pattern = build_retry_pattern(topic, group)
+    commits = await engine.offsets.fetch(group, stable=True)
+    names = {partition.topic for partition, commit in commits.items() if commit is UNSTABLE}
+    return any(name == topic or re.fullmatch(retry_pattern, name) for name in names)
+
+
+async def _align_offsets(engine: Engine, succession: Succession) -> None:
+    """Carry out the steps 2 to 4. Repeat them if another process changes an offset meanwhile."""
+    old, new, topic = succession.old, succession.new, succession.topic
+    for _ in range(COPY_ATTEMPTS):
+        old_offsets = await _load_offsets(engine, old, topic)
+        new_offsets = await _load_offsets(engine, new, topic)
+        ahead = [
+            commit
+            for partition, commit in old_offsets.commits.items()
+            if _is_ahead(partition, old_offsets, new_offsets)
+        ]
+        if ahead:
+            await _store_commits(engine, new, ahead, new_offsets)
+            continue
+        link = await engine.renames.find_link(old, topic)
+        if link is None or link.new != new:
+            await engine.renames.store_link(old, new, topic, since_ms=int(time.time() * 1000))
+        copies = []
+        for partition, commit in new_offsets.commits.items():
+            copy = commit._replace(metadata=f"{FOLLOWS} {commit.metadata}".rstrip())
+            old_commit = old_offsets.commits.get(partition)
+            if partition not in old_offsets.copied or old_commit != commit:
+                copies.append(copy)
+        if not copies or await _store_commits(engine, old, copies, old_offsets):
+            return
+    raise KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE, f"Too many processes change group {new!r} at the same time.")
+
+
+def _is_ahead(partition: TopicPartition, old: _Offsets, new: _Offsets) -> bool:
+    """Return whether the old name has handled records of a partition that the new one would handle again."""
+    if partition not in new.commits:
+        return True
+    return partition not in old.copied and old.commits[partition].offset > new.commits[partition].offset
+
+
+async def _load_offsets(engine: Engine, group: str, topic: str) -> _Offsets:
+    stored = {parse_partition_field(entry.field): entry for entry in await engine.offsets.load_entries(group)}
+    ledgers = read_ledgers({partition: entry.committed for partition, entry in stored.items()})
+    offsets = _Offsets(commits={}, copied=set(), entries={})
+    for partition, (_, entry, committed) in stored.items():
+        offsets.entries[partition] = entry
+        if partition.topic != topic or committed is NO_COMMIT:
+            continue
+        metadata = ledgers[partition].encode() if partition in ledgers else ""
+        offsets.commits[partition] = Commit(*partition, committed.offset, committed.leader_epoch, metadata)
+        if is_copied(committed):
+            offsets.copied.add(partition)
+    return offsets
+
+
+async def _store_commits(engine: Engine, group: str, commits: list[Commit], known: _Offsets) -> bool:
+    """Store offsets of a group, which may have members. Return False, and store none, if one has changed."""
+    expected_entries = [known.entries.get(TopicPartition(commit.topic, commit.partition), b"") for commit in commits]
+    return await engine.offsets.move(group, commits, expected_entries, despite_members=True) is None
+
+
+async def _remove_placeholder(engine: Engine, succession: Succession) -> None:
+    group = await engine.groups.get(succession.old)
+    if group is not None and succession.member_id in group.members:
+        await engine.groups.handle(succession.old, ConsumerHeartbeat(succession.member_id, LEAVE))
