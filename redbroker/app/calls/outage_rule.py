@@ -6,7 +6,8 @@ without using an attempt. Only a contradiction shows that the work itself is at 
     the work fails ─► another call begins, and succeeds ─► the work runs again, and fails
 
 A dependency that comes back and goes away again causes one contradiction, too. So one is enough only if no second
-opinion is to be had: no other work is left to try, and none has begun to fail since that success.
+opinion is to be had: no other work is left to try, and none has begun to fail since that success. And when a suspect
+succeeds, there was an outage indeed. That explains all earlier failures, so they no longer count against any work.
 """
 
 from __future__ import annotations
@@ -45,25 +46,28 @@ class OutageRule:
         self.suspects: dict[Hashable, Suspect] = {}
         self._tick = 0  # orders the events
         self._newest_success = 0
+        self._newest_recovery = 0  # when the newest call began in which a suspect has succeeded
 
     def begin_call(self) -> Call:
         """Note that a call begins. Pass the result to `succeed` or `fail`."""
         self._tick += 1
         return Call(self._tick, self._newest_success)
 
-    def succeed(self, call: Call) -> None:
-        """Note that a call has done its work. One that has skipped it proves nothing, and must not be passed."""
+    def succeed(self, call: Call, work: Hashable = None) -> None:
+        """Note that a call has done `work`. One that has skipped it proves nothing, and must not be passed."""
         self._newest_success = max(self._newest_success, call.began)
+        if work in self.suspects:
+            self._newest_recovery = max(self._newest_recovery, call.began)
 
     def fail(self, work: Hashable, call: Call, *, has_untried: bool, was_at_fault: bool = False) -> bool:
         """Note a failure that an outage can cause, and return whether `work` is at fault, and so uses an attempt.
 
-        has_untried   whether other work waits that is no suspect, and can be tried before this one
+        has_untried   whether other work waits that is not under suspicion, and can be tried before this one
         was_at_fault  whether an earlier attempt of this work was at fault. That counts as one contradiction
         """
         self._tick += 1
         suspect = self.suspects.get(work)
-        if suspect is None:
+        if suspect is None or not self.is_under_suspicion(work):
             suspect = Suspect(since=self._tick, contradictions=int(was_at_fault))
             self.suspects[work] = suspect
         elif call.newest_success > suspect.since:
@@ -75,6 +79,11 @@ class OutageRule:
             return False
         del self.suspects[work]
         return True
+
+    def is_under_suspicion(self, work: Hashable) -> bool:
+        """Return whether `work` has a failure that no outage has explained yet."""
+        suspect = self.suspects.get(work)
+        return suspect is not None and suspect.since > self._newest_recovery
 
     def should_run_now(self, work: Hashable) -> bool:
         """Return whether a call has succeeded since this work failed, so that the dependency seems to be there."""

@@ -1,7 +1,7 @@
 """Lets the records of a subscription, or the jobs of a queue, wait while something that they need is away.
 
     call = outages.begin_call(function)
-    it succeeds:  outages.note_success(function, call)
+    it succeeds:  outages.note_success(function, call, work)
     it fails:     if await outages.excuses(…): await outages.wait_for_turn(work), and begin again
     in the end:   outages.forget(work)
 
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.calls.outage_rule import EARLY_CALL, Call, OutageRule
@@ -29,6 +29,8 @@ log = logging.getLogger(__name__)
 
 DELAYS_MS = (100, 200, 400, 800, 1_600, 3_200, 4_000)
 """The delays before the probes of an outage. The last one is repeated."""
+QUIET_S = 1.0
+"""Without an independent probe, a shorter wait is not logged: it is a hiccup, or the fault of one record or job."""
 REMINDER_S = 60.0
 REASON_LENGTH_MAX = 300
 
@@ -92,16 +94,16 @@ class Dependency:
             self._since_s = self._clock.now_s()
             self._on_change()
 
-    def note_success(self, call: Call) -> None:
+    def note_success(self, call: Call, work: Hashable = None) -> None:
         """End the outage, and let all work run that has failed before this call began."""
         if not self.rule.suspects:
             return
-        self.rule.succeed(call)
+        self.rule.succeed(call, work)
         if not any(map(self.rule.should_run_now, self.rule.suspects)):
             return
         self._end("the outage has ended after %.1f s.")
-        for work in [work for work in self.waiting if self.rule.should_run_now(work)]:
-            self._wake(work, is_probe=False)
+        for waiting_work in list(filter(self.rule.should_run_now, self.waiting)):
+            self._wake(waiting_work, is_probe=False)
 
     def forget(self, work: Hashable) -> None:
         """Drop what is known of `work`. Without any suspect, nobody can tell whether the outage goes on."""
@@ -153,7 +155,7 @@ class Dependency:
                     self.begin_outage()
             elif self.waiting:
                 self._wake(next(iter(self.waiting)), is_probe=True)
-            if self._probe_count > 1:  # a single failure is not worth a line
+            if self._probe is not None or self.seconds >= QUIET_S:
                 self.log_outage()
             self._set_due_time()
 
@@ -205,10 +207,10 @@ class Outages:
             return EARLY_CALL
         return self._by_function[function].rule.begin_call()
 
-    def note_success(self, function: Hashable, call: Call) -> None:
-        """Note that a call has done its work. Leave out those that an inbox has skipped, and call `forget` later."""
+    def note_success(self, function: Hashable, call: Call, work: Hashable = None) -> None:
+        """Note that a call has done `work`. Leave out those that an inbox has skipped, and call `forget` later."""
         if call is not EARLY_CALL:
-            self._by_function[function].note_success(call)
+            self._by_function[function].note_success(call, work)
 
     async def excuses(
         self,
@@ -266,12 +268,21 @@ class Outages:
         """
         return await self._dependency_of[work].wait_for_turn(work)
 
+    @property
+    def has_suspects(self) -> bool:
+        """Whether there is anything to `forget`."""
+        return bool(self._dependency_of)
+
+    def has_own_probe(self, work: Hashable) -> bool:
+        """Return whether excused work waits for a database, so that no other work has to be tried."""
+        return self._dependency_of[work] is self._database
+
     def is_suspect(self, work: Hashable) -> bool:
-        """Return whether a failure of `work` was excused, and it was not forgotten since."""
-        return work in self._dependency_of
+        """Return whether a failure of `work` was excused, and has not turned out to be part of an outage."""
+        return work in self._dependency_of and self._dependency_of[work].rule.is_under_suspicion(work)
 
     def list_suspects(self) -> list[Any]:
-        """Return all work for which `is_suspect` is true."""
+        """Return all work that was excused, and not forgotten since."""
         return list(self._dependency_of)
 
     def forget(self, work: Hashable) -> None:
@@ -284,9 +295,12 @@ class Outages:
         """Return how many calls of `wait_for_turn` cannot return before the clock moves or a call succeeds."""
         return sum(len(dependency.waiting) for dependency in self._list_dependencies() if not dependency.is_probe_due)
 
-    def health(self) -> dict[str, Any] | None:
-        """Return `since_ms`, `seconds` and `reason` of the oldest outage; None if there is none."""
-        outages = [dependency for dependency in self._list_dependencies() if dependency.since_ms is not None]
+    def health(self, works: Iterable[Hashable] | None = None) -> dict[str, Any] | None:
+        """Return `since_ms`, `seconds` and `reason` of the oldest outage, or the oldest of `works`, or else None."""
+        dependencies = self._list_dependencies()
+        if works is not None:
+            dependencies = [self._dependency_of[work] for work in works if work in self._dependency_of]
+        outages = [dependency for dependency in dependencies if dependency.since_ms is not None]
         if not outages:
             return None
         oldest = max(outages, key=lambda dependency: dependency.seconds)
