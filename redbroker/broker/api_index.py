@@ -88,4 +88,5 @@ INDEX: Mapping[int, Entry] = {
     21065: Entry("store_rename", 0, 0),
     21066: Entry("wait_for_result", 0, 0),
     21067: Entry("store_activity", 0, 0),
+    21068: Entry("check_presence", 0, 0),
 }

@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.groups import Groups
     from redbroker.engine.groups.lag import Lags
     from redbroker.engine.groups.offsets import Offsets
+    from redbroker.engine.groups.presence import Presence
     from redbroker.engine.groups.renames import Rename, Renames
     from redbroker.engine.groups.share_offsets import ShareOffsets
     from redbroker.engine.health.pressure import Pressure
@@ -55,6 +56,7 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.workers import Workers
     from redbroker.engine.notifications import Notifications
     from redbroker.engine.redis.checks import Finding
+    from redbroker.engine.redis.routing.presence import RedisPresenceLink
     from redbroker.engine.redis.storage import RedisStorage
     from redbroker.engine.shares.activity import Activity, GroupPart
     from redbroker.engine.shares.dead_letters import DeadLetters
@@ -91,6 +93,7 @@ class Engine:
     durability: Durability
     own_rules: OwnRules
     groups: Groups
+    presence: Presence
     offsets: Offsets
     renames: Renames
     shares: Shares
@@ -112,6 +115,8 @@ class Engine:
     transactional_writes: TransactionalWrites
     abandoned_transactions: Abandoned
     producer_ids: ProducerIds
+    presence_link: RedisPresenceLink | None = None
+    """None in memory, where no process can die alone."""
     findings: list[Finding] = field(default_factory=list)
     """What is wrong or notable in the settings of the Redis servers, risks first."""
     is_remote: bool = False

@@ -21,6 +21,7 @@ from redbroker.engine.groups.lag import Lags
 from redbroker.engine.groups.maintenance import Maintenance as GroupMaintenance
 from redbroker.engine.groups.offsets import Offsets
 from redbroker.engine.groups.pending_offsets import PendingOffsets
+from redbroker.engine.groups.presence import Presence
 from redbroker.engine.groups.renames import Renames
 from redbroker.engine.groups.share_offsets import ShareOffsets
 from redbroker.engine.health.expiry import Expiry
@@ -45,6 +46,7 @@ from redbroker.engine.redis.neighbours import Evictable, check_shared
 from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.engine.redis.permissions import check_permissions
 from redbroker.engine.redis.replica_counts import ReplicaCounts
+from redbroker.engine.redis.routing.presence import RedisPresenceLink
 from redbroker.engine.shares.activity import Activity
 from redbroker.engine.shares.cancelled_jobs import CancelledJobs
 from redbroker.engine.shares.dead_letters import DeadLetters
@@ -136,6 +138,8 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
         first_checks=first_checks,
         second_checks=[check_settings],
     )
+    engine.presence_link = RedisPresenceLink(engine.presence, storage.masters, storage.master_of, storage.target.access)
+    lifetime.at_end(engine.presence_link.close)
     notifications.interval_multiplier = engine.workers.interval_multiplier
     if replica_counts:
         replica_counts.interval_multiplier = engine.workers.interval_multiplier
@@ -273,6 +277,8 @@ async def assemble(
     group_maintenance = GroupMaintenance(
         groups, offsets, workers, settings, partial(abort_member_transactions, transactions)
     )
+    presence = Presence(groups, shares, topics, group_maintenance.expire)
+    lifetime.at_end(presence.close)
     transaction_maintenance = TransactionMaintenance(
         transactions, workers, Outages(storage, workers.interval_multiplier)
     )
@@ -372,6 +378,7 @@ async def assemble(
         stored_audit=StoredAudit(storage, SecurityKeys(settings.key_prefix)),
         durability=durability,
         groups=groups,
+        presence=presence,
         offsets=offsets,
         renames=Renames(storage, settings.key_prefix, groups, offsets),
         shares=shares,

@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.activity import GroupPart
     from redbroker.machines.assigned_group import HeartbeatResponse
     from redbroker.machines.consumer_group import ConsumerHeartbeat
+    from redbroker.machines.presence import Sighting
     from redbroker.machines.transaction import ProducerEpoch
     from redbroker.settings.config import Settings
     from redbroker.settings.kafka_configs.values import ConfigValue
@@ -126,6 +127,16 @@ class ClientGroups(Protocol):
     async def list(self, types: Collection[str] = (), states: Collection[str] = ()) -> Sequence[ListedGroup]: ...
 
 
+class PresenceLink(Protocol):
+    """The connection by which the members of this process are present in their groups (`machines/presence.py`)."""
+
+    async def hold(self, group: str, member_id: str, on_change: Callable[[bool], None]) -> None:
+        """Keep a member connected until cancelled. `on_change` gets False after a loss, and may get True after that."""
+
+    async def check(self, group: str, member_id: str, suspect_ids: Sequence[str]) -> Sighting: ...
+    async def remove_gone(self, group: str, member_id: str, era: str, gone_ids: Sequence[str]) -> None: ...
+
+
 class ClientOffsets(Protocol):
     """Committed offsets."""
 
@@ -202,6 +213,8 @@ class ClientEngine(Protocol):
     def producer_ids(self) -> ClientProducerIds: ...
     @property
     def groups(self) -> ClientGroups: ...
+    @property
+    def presence_link(self) -> PresenceLink | None: ...
     @property
     def offsets(self) -> ClientOffsets: ...
     @property

@@ -362,6 +362,7 @@ class GroupKeys:
         "offset_transactions",
         "offsets",
         "pending_offsets",
+        "presence",
         "sessions",
         "state",
         "wake",
@@ -380,6 +381,7 @@ class GroupKeys:
         self.offset_transactions = f"{stem}offset_transactions".encode()
         self.pending_offsets = f"{stem}pending_offsets".encode()
         self.limits = f"{stem}limits".encode()
+        self.presence = f"{stem}presence".encode()
 
     def activity(self, *parts: str) -> tuple[bytes, ...]:
         """Return the keys that store the given parts of a job queue's activity, as one flat tuple.

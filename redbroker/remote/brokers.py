@@ -100,6 +100,10 @@ class Brokers:
         """Return whether the brokers support the API with this name."""
         return load_api(name).key in self._versions
 
+    def list_addresses(self) -> list[Address]:
+        """Return the addresses to which a request for any broker can go, in a stable order."""
+        return sorted(self._addresses[:1] if self.uses_one_broker else self._addresses)
+
     # --- requests --------------------------------------------------------------------------------------------------
 
     async def ask(

@@ -6,7 +6,7 @@ import asyncio
 import math
 import time
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import cache
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -66,6 +66,7 @@ class Channel(asyncio.BufferedProtocol):
         self.limit_s = math.inf
         self.failure: Exception | None = None
         self.in_flight: deque[InFlight] = deque()
+        self.on_closed: Callable[[], None] = lambda: None
         self._client_id = client_id.encode()
         self._loop = asyncio.get_running_loop()
         self._correlation_id = 0
@@ -170,6 +171,7 @@ class Channel(asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.close(exc if isinstance(exc, CONNECTION_ERRORS) else None)
+        self.on_closed()
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._buffer[self._filled_bytes :]

@@ -22,6 +22,7 @@ from redbroker.remote.groups import RemoteGroups
 from redbroker.remote.leaders import Leaders
 from redbroker.remote.log import RemoteLog
 from redbroker.remote.offsets import RemoteOffsets
+from redbroker.remote.presence import RemotePresenceLink
 from redbroker.remote.queues.calls import QueueCalls
 from redbroker.remote.queues.result_waits import ResultWaits
 from redbroker.remote.queues.store import RemoteStore
@@ -51,6 +52,7 @@ APIS = (
     "delete_records",
     "find_coordinator",
     "consumer_group_heartbeat",
+    "check_presence",
     "offset_commit",
     "offset_fetch",
     "txn_offset_commit",
@@ -85,6 +87,7 @@ class RemoteEngine:
         self.lost_writes = LostWrites(self.topics, self.log, self.topics.get_leader_epoch, asks_masters=False)
         self.producer_ids = RemoteProducerIds(brokers)
         self.groups = RemoteGroups(brokers, self.topics, settings)
+        self.presence_link = RemotePresenceLink(brokers)
         self.offsets = RemoteOffsets(brokers, self.topics)
         self.transactions = RemoteTransactions(brokers, self.log.appends, self.offsets)
         self.transactional_writes = self.transactions
@@ -101,6 +104,7 @@ class RemoteEngine:
             await brokers.open()
             engine = cls(settings, brokers)
             lifetime.at_end(engine.tasks.stop)
+            lifetime.at_end(engine.presence_link.close)
             lifetime.run(engine.topics.run())
             lifetime.run(engine.lost_writes.run())
             lifetime.run(engine.groups.pauses.run())

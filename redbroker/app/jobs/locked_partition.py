@@ -87,8 +87,10 @@ class LockedJob:
 
     @property
     def is_overdue(self) -> bool:
-        """Whether the lock was not renewed in time, so that another process may have the job by now."""
-        return self.partition.now_s() - self.renewed_s >= self.partition.lock_s
+        """Whether another process may have the job by now: its lock has ended, or this one has seemed to be gone."""
+        partition = self.partition
+        age_s = partition.now_s() - self.renewed_s
+        return age_s >= partition.lock_s or partition.may_have_lost(age_s)
 
     async def confirm_lock(self) -> None:
         """Renew the lock if it is overdue. Call this in the job's task, which is cancelled if the lock is lost."""
@@ -121,7 +123,7 @@ class LockedPartition:
     `on_lock_lost` is called if the lock of a job has ended, so that other processes can have it. It gets the name of
     the job, its task if it still runs, the time when the lock was last renewed, and the number 1. For neighbouring jobs
     that are acknowledged together, Redis only says that one or more locks had ended. Then it gets the name of that
-    range, and the number of jobs in it.
+    range, and the number of jobs in it. `may_have_lost` is that of `MemberPresence`.
     """
 
     def __init__(
@@ -132,8 +134,10 @@ class LockedPartition:
         clock: Clock,
         on_lock_lost: OnLockLost,
         leader_epoch: int = -1,
+        may_have_lost: Callable[[float], bool] = lambda age_s: False,
     ) -> None:
         self.share = share
+        self.may_have_lost = may_have_lost
         self.jobs = dict[int, LockedJob]()
         topic, partition = share.topic_partition
         self._name = TopicPartition(topic.name, partition)

@@ -12,6 +12,7 @@ from redbroker.app.jobs.locked_partition import LockedPartition
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import INTERVAL_S, RateLimitedLog
+from redbroker.client.consumer.wakeup import Wakeup
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.attempt import Attempt
@@ -34,6 +35,7 @@ class JobLocks:
 
     running_attempts   the attempts at jobs with `result=` that run now. Their state is renewed with the locks
     cancel_task        cancels the task of a job whose lock is lost
+    may_have_lost      that of `MemberPresence`
     """
 
     def __init__(
@@ -46,6 +48,7 @@ class JobLocks:
         limits: ShareLimits,
         running_attempts: Iterable[Attempt],
         cancel_task: Callable[[asyncio.Task[None]], None],
+        may_have_lost: Callable[[float], bool],
     ) -> None:
         self._queue = queue
         self._engine = engine
@@ -53,6 +56,8 @@ class JobLocks:
         self._member_id = member_id
         self._running_attempts = running_attempts
         self._cancel_task = cancel_task
+        self._may_have_lost = may_have_lost
+        self._wakeup = Wakeup()
         # One pause loses many locks at once. The next pause that loses any ends at least one lock later.
         self._log = RateLimitedLog(log, interval_s=min(queue.lock_ms / 1000, INTERVAL_S))
         self.lost_count = 0
@@ -96,6 +101,7 @@ class JobLocks:
                 self._clock,
                 self._handle_lost_lock,
                 record.leader_epoch,
+                self._may_have_lost,
             )
         return by_epoch[record.leader_epoch]
 
@@ -106,7 +112,7 @@ class JobLocks:
         while True:
             await self.has_locks.wait()
             renewals_per_lock = RENEWALS_PER_LOCK_AFTER_ERROR if has_failed else RENEWALS_PER_LOCK
-            await self._clock.sleep(lock_s / renewals_per_lock)
+            await self._wakeup.wait(self._clock.sleep(lock_s / renewals_per_lock))
             busy_partitions = [partition for partition in self.partitions if partition.jobs]
             if not busy_partitions:
                 self.has_locks.clear()
@@ -120,6 +126,10 @@ class JobLocks:
                     has_failed = True
                 elif isinstance(result, BaseException):
                     raise result
+
+    def renew_soon(self) -> None:
+        """Renew all locks now, and so find those that are lost."""
+        self._wakeup.wake()
 
     @property
     def is_catching_up(self) -> bool:
@@ -181,6 +191,8 @@ class JobLocks:
         if unrenewed_s > lock_s:
             fix = "run blocking code in a function that is not async, or set a longer lock"
             reason = self._engine.groups.pauses.explain_silence(unrenewed_s, fix)
+        elif self._may_have_lost(unrenewed_s):
+            reason = "this process has lost its connection for some seconds, so the others took it for dead"
         else:
             reason = "a person has moved the group, or Redis has lost the lock in a restart or failover"
         jobs = f"job {job_name}" if job_count == 1 else f"up to {job_count} jobs of {job_name}"

@@ -18,6 +18,7 @@ from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
+from redbroker.client.consumer.presence import LONE_CHECK_S, MemberPresence
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.machines.reconciliation import LEAVE
 from redbroker.machines.share_group import JOIN, ShareHeartbeat
@@ -33,6 +34,8 @@ log = logging.getLogger(get_earlier_logger_name(__name__))
 
 RETRY_S = 0.1
 RETRY_S_MAX = 5.0
+REMOTE_LONE_CHECK_S = 2.0
+"""With kafka://, nothing announces a new member, which can lock jobs and die before the next heartbeat of this one."""
 MEMBER_REMOVED_CODES = frozenset({ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH})
 """The group has removed this member, which may join again."""
 PERMISSION_DENIED_CODES = frozenset({ErrorCode.GROUP_AUTHORIZATION_FAILED, ErrorCode.TOPIC_AUTHORIZATION_FAILED})
@@ -68,6 +71,9 @@ class ShareMembership:
         """All partitions of the topics, as soon as the group has accepted this member."""
         self.has_new_epoch = asyncio.Event()
         """Is set when this member has joined, and when a heartbeat shows that others have joined or left."""
+        lone_check_s = REMOTE_LONE_CHECK_S if engine.is_remote else LONE_CHECK_S
+        self.presence = MemberPresence(engine, group, self.member_id, lone_check_s=lone_check_s)
+        """The caller runs it for as long as jobs are locked, also after `leave`."""
         self._epoch = JOIN
         self._wakeup = Wakeup()
         self._is_heartbeat_due = False
@@ -129,6 +135,10 @@ class ShareMembership:
         finally:
             unwatch()
 
+    def send_heartbeat_soon(self) -> None:
+        """End the wait for the next heartbeat, which joins again if the group has removed this member."""
+        self._wakeup.wake()
+
     async def leave(self) -> None:
         """Leave the group, if this member has joined. An error is only logged."""
         if self.has_joined:
@@ -155,6 +165,7 @@ class ShareMembership:
         self.update_partitions()
         if self._epoch != heartbeat.member_epoch:
             self.has_new_epoch.set()
+            self.presence.check_soon()
         return wait
 
     def update_partitions(self) -> None:

@@ -155,7 +155,9 @@ class QueueRunner(Runner):
             limits=queue.build_share_limits(*worker.attempt_limits),
             running_attempts=processor.running_attempts,
             cancel_task=self._jobs.cancel_task,
+            may_have_lost=self._membership.presence.may_have_lost,
         )
+        self._membership.presence.on_return = self._confirm_work
         decoder = BatchDecoder(sender.config.batch_bytes_max)
         self._dead_jobs = DeadJobs(engine.log, store, decoder, processor)
         self._fetcher = JobFetcher(
@@ -253,8 +255,14 @@ class QueueRunner(Runner):
             background_work.append(self._limit_reporter.run())
         self._background_tasks = [start(work, stops=False) for work in background_work]
         report_task = start(self.reporter.run())
+        presence_task = start(self._membership.presence.run())
         limit_tasks = [] if self._limiter is None else [start(self._limiter.run())]
-        return [self._fetch_task, renew_task, report_task, *limit_tasks, *self._background_tasks]
+        return [self._fetch_task, renew_task, report_task, presence_task, *limit_tasks, *self._background_tasks]
+
+    def _confirm_work(self) -> None:
+        """Renew the session and all locks now, because other processes may have taken this one for dead."""
+        self._membership.send_heartbeat_soon()
+        self._locks.renew_soon()
 
     def _use_new_partitions(self) -> None:
         """Make the fetcher and the schedulers use the queue's current partitions. Jobs that are locked stay locked."""

@@ -254,7 +254,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         request. Processing the others would only cost time.
         """
         self._forget(self)
-        self._state.end()
+        self._state.note_lost(by_client=not self.closing and not self._broker.leaving)
         self._budget.set_unread_bytes(self, nbytes=0, now_s=self._loop.time())
         self.closing = True
         self._is_lost = True
@@ -357,6 +357,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         """Close the connection now. The metrics count `reason`."""
         if not self._is_lost:
             self._broker.metrics.count_closed(reason)
+            self.closing = True
             self._transport.abort()
 
     # --- requests ---------------------------------------------------------------------------------------------

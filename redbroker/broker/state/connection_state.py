@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from redbroker.broker.state.append_order import AppendOrder
+from redbroker.broker.state.present_members import PresentMembers
 
 KNOWN_TRANSACTIONS_MAX = 1_000
 
@@ -12,7 +13,7 @@ KNOWN_TRANSACTIONS_MAX = 1_000
 class ConnectionState:
     """What the handlers keep for one connection between its requests."""
 
-    __slots__ = ("append_order", "job_readers", "known_transactions", "on_end")
+    __slots__ = ("append_order", "is_lost", "job_readers", "known_transactions", "on_end", "present_members")
 
     def __init__(self) -> None:
         self.append_order = AppendOrder()
@@ -22,6 +23,9 @@ class ConnectionState:
         """The readers with which `api/lock_jobs.py` locks jobs for this client."""
         self.on_end: Callable[[], None] | None = None
         """Ends the share sessions of the connection, if it has begun any."""
+        self.present_members: PresentMembers | None = None
+        """The members that are absent as soon as the client closes this connection."""
+        self.is_lost = False
 
     def remember_transaction(self, transactional_id: str, transaction_number: int) -> None:
         """Remember that the client knows this transaction of a transactional id.
@@ -31,6 +35,13 @@ class ConnectionState:
         if len(self.known_transactions) >= KNOWN_TRANSACTIONS_MAX:
             self.known_transactions.clear()
         self.known_transactions[transactional_id] = transaction_number
+
+    def note_lost(self, *, by_client: bool) -> None:
+        """End what depends on the connection. Only a client that has closed it itself may be dead."""
+        self.is_lost = True
+        self.end()
+        if by_client and self.present_members is not None:
+            self.present_members.note_closed()
 
     def end(self) -> None:
         """End the share sessions of the client, because it has disconnected or may not read its group any more."""

@@ -26,6 +26,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep, RerunCause
 from redbroker.base.types import TopicPartition
 from redbroker.client.config import warn_once
+from redbroker.client.consumer.presence import MemberPresence
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.machines.assigned_group import HeartbeatResponse
 from redbroker.machines.assignors import NO_PARTITIONS, Partitions
@@ -109,6 +110,10 @@ class Membership:
         self.transaction_lock = asyncio.Lock()
         """Held while a transaction with the id and epoch of this member is stored."""
         self._wakeup = Wakeup()
+        self._presence = MemberPresence(engine, self.group, self.member_id)
+        self._presence.on_return = self._wakeup.wake
+        if engine.is_remote:  # on Redis, a notification comes first
+            self._presence.on_group_change = self._wakeup.wake
         self._owned_reported = True  # whether the group knows `owned`
         self._reconciling: asyncio.Task[None] | None = None
         self._to_reassign: set[TopicPartition] = set()
@@ -144,12 +149,20 @@ class Membership:
 
     @property
     def is_session_overdue(self) -> bool:
-        """Whether the session may have expired: the group has responded to no heartbeat for that long."""
+        """Whether the session may have ended: by its timeout, or because this process has seemed to be gone."""
+        if not self._confirmed_s:
+            return False
+        silent_s = asyncio.get_running_loop().time() - self._confirmed_s
+        return silent_s > self._session_s or self._presence.may_have_lost(silent_s)
+
+    @property
+    def _has_timed_out(self) -> bool:
+        """Whether the group has responded to no heartbeat for the session timeout."""
         return self._confirmed_s > 0 and asyncio.get_running_loop().time() - self._confirmed_s > self._session_s
 
     def list_due_steps(self) -> list[DueStep]:
         """Return the step `join` until a due heartbeat has succeeded, or while others own partitions of this member."""
-        if self._is_heartbeat_due or self.is_session_overdue:
+        if self._is_heartbeat_due or self._has_timed_out:
             return [DueStep("join", partition=None, marker=self._heartbeat_count, reason=self.last_error)]
         if not self.reconciled and self.owned <= self.target:
             return [DueStep("join", partition=None, reason="other members still own partitions of this one")]
@@ -162,6 +175,8 @@ class Membership:
         """
         unwatch = self._engine.topics.watch(self._wakeup.wake)
         instance_id_deadline_s = asyncio.get_running_loop().time() + 2 * self._session_s
+        is_static = self._config.group_instance_id is not None  # its partitions wait for its restart
+        presence_task = None if is_static else asyncio.create_task(self._presence.run())
         try:
             while self.fatal is None:
                 version = self._engine.groups.version(self.group)
@@ -180,10 +195,10 @@ class Membership:
             unwatch()
             self._ended = True
             self._responded.set()  # no other response will arrive
-            await cancel_and_wait(self._reconciling)
+            await cancel_and_wait(self._reconciling, presence_task)
 
     async def confirm_session(self) -> None:
-        """Return at once if the last successful heartbeat is within the session timeout; otherwise wait for a new one.
+        """Return at once unless the session is overdue; otherwise wait for a new heartbeat.
 
         Without such a heartbeat, the group may have given the partitions to other members, so their records must not be
         polled. If the membership has ended, no heartbeat will come: then this raises `fatal`, or RuntimeError.
@@ -272,6 +287,8 @@ class Membership:
         if self.epoch == 0:
             self._reconciled_s = self._confirmed_s
             log.info("Group %r: joined as member %s.", self.group, self.member_id)
+        if response.member_epoch != self.epoch:
+            self._presence.check_soon()
         self.epoch = response.member_epoch
         self.reconciled = response.reconciled
         self.last_error = None
@@ -330,7 +347,7 @@ class Membership:
 
     def _warn_if_session_overdue(self) -> bool:
         """Return whether the session may have expired, and log a warning once for each such gap between heartbeats."""
-        if self.epoch <= 0 or not self.is_session_overdue:
+        if self.epoch <= 0 or not self._has_timed_out:
             return False
         if self._warned_s == self._confirmed_s:  # it has warned already since the last successful heartbeat
             return True

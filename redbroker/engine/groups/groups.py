@@ -335,6 +335,7 @@ class Groups:
             keys.pending_offsets,
             keys.offset_transactions,
             keys.limits,
+            keys.presence,
             *keys.activity(*LIMITS),
         )
         if await self.write(name, "delete_group", script_keys, (int(only_unused), version)):

@@ -367,7 +367,7 @@ class Maintenance:
             raise later_group.build_unknown_type_group(status.type).error
         if status.expired:
             log.info("Group %r: the sessions of %d members have expired.", name, len(status.expired))
-            await self._expire(name, status.expired)
+            await self.expire(name, status.expired)
         elif 0 < status.deadline_ms <= status.now_ms:
             await self._groups.step(name, Tick())
         await self._correct_list(name, status)
@@ -375,7 +375,7 @@ class Maintenance:
         if offsets_due and status.type != "share":
             await self._delete_old_offsets(name, status)
 
-    async def _expire(self, name: str, member_ids: tuple[str, ...]) -> None:
+    async def expire(self, name: str, member_ids: tuple[str, ...]) -> None:
         """Remove expired members, and pass those that are gone to `on_expired`, which ends their transactions."""
         before = await self._groups.get(name)
         await self._groups.step(name, Expire(member_ids))

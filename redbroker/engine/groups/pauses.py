@@ -7,6 +7,7 @@ log lines name the cause: the process, or Redis.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 
@@ -29,6 +30,7 @@ class Pauses:
         self.on_long_pause: Callable[[float], None] = lambda seconds: None
         self._loop = asyncio.get_running_loop()
         self._last_check_s = self._loop.time()
+        self._long_pause_end_s = -math.inf
         self._recent_pauses: deque[tuple[float, float]] = deque(maxlen=PAUSES_MAX)  # the end and the length of each
 
     async def run(self) -> None:
@@ -46,7 +48,12 @@ class Pauses:
         if paused_s > PAUSE_S_MIN:
             self._recent_pauses.append((now_s, paused_s))
         if paused_s > LONG_S:
+            self._long_pause_end_s = now_s
             self.on_long_pause(paused_s)
+
+    def was_blocked_since(self, time_s: float) -> bool:
+        """Return whether a long pause has ended after this time of the event loop, or ends just now."""
+        return self._long_pause_end_s > time_s or self._loop.time() - self._last_check_s > LONG_S
 
     def explain_silence(self, silent_s: float, fix: str) -> str:
         """Return a phrase that explains why the server has received nothing for `silent_s` seconds.

@@ -47,6 +47,7 @@ OPTIONAL_COMMANDS = (
     "CLUSTER NODES",
     "HSCAN",
     "SCAN",
+    "PUBSUB SHARDNUMSUB",
 )
 """What a process can start without. Some managed services forbid these."""
 CORE_COMMANDS = {
@@ -122,11 +123,11 @@ class CheckResult(NamedTuple):
 
 @cache
 def script_commands() -> frozenset[str]:
-    """Return the names of all commands that scripts call."""
+    """Return the names of all commands that scripts need."""
     commands: set[str] = set()
     for lua_script in all_scripts():
         commands.update(COMMAND_IN_SCRIPT.findall(lua_script.source.decode()))
-    return frozenset(commands)
+    return frozenset(commands - {"PUBSUB"})  # scripts do without it, and need only the subcommand in OPTIONAL_COMMANDS
 
 
 def format_acl_rules(prefix: str, *, worker: bool) -> str:

@@ -331,6 +331,13 @@ class SharePartition:
             released += count
         return released
 
+    async def expire_locks(self, member: str) -> None:
+        """Let all locks of a member end now, because its process is gone."""
+        keys = self.keys.held, self.keys.due, self.keys.free
+        next_offset = 0
+        while next_offset >= 0:  # the script returns -1 after the last range
+            next_offset = await self._shares.storage.run(script("expire_locks"), keys, (f"={member}", next_offset))
+
     async def describe(self) -> ShareState:
         """Load how far the group has read the partition, and what is in flight or delayed there."""
         keys = self.partition.keys

@@ -1,0 +1,127 @@
+"""Stores which members of the SDK are present, and frees the work of those that are gone: `engine.presence`.
+
+`machines/presence.py` has the rule, and `lua/presence.lua` describes the data.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import secrets
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING, Any
+
+from redbroker.base.background import TaskSet
+from redbroker.base.errors import KafkaError
+from redbroker.engine.keys import GroupKeys
+from redbroker.machines.presence import Sighting
+from redbroker.machines.share_group import ShareGroup
+
+if TYPE_CHECKING:
+    from redbroker.engine.groups.groups import Groups
+    from redbroker.engine.metadata.topics import Topics
+    from redbroker.engine.shares.shares import Shares
+
+log = logging.getLogger(__name__)
+
+LAST_CALLS_S = 0.5
+"""How long a process that stops waits until the entries of its members are deleted."""
+
+
+def create_holder(*, is_subscriber: bool) -> str:
+    """Return a new name for a connection: one that subscribes in Redis, or one of a client to a worker."""
+    kind = "=" if is_subscriber else "+"
+    return kind + secrets.token_hex(6)
+
+
+class Presence:
+    """The presence of the members of all groups. All calls can be repeated, and raise KafkaError.
+
+    `expire_members` removes members whose session has ended from their group, and aborts their transactions.
+    """
+
+    def __init__(
+        self,
+        groups: Groups,
+        shares: Shares,
+        topics: Topics,
+        expire_members: Callable[[str, tuple[str, ...]], Awaitable[None]],
+    ) -> None:
+        self._groups = groups
+        self._shares = shares
+        self._topics = topics
+        self._expire_members = expire_members
+        self._tasks = TaskSet()
+
+    def get_channel(self, group: str, member_id: str) -> bytes:
+        """Return the channel to which a member on Redis subscribes. Nothing is published there."""
+        return b"%b:%b" % (GroupKeys(self._shares.prefix, group).presence, member_id.encode())
+
+    async def check(self, group: str, member_id: str, holder: str, suspect_ids: Sequence[str]) -> Sighting:
+        """Store that a member is present with the connection `holder`, and return which others are absent."""
+        reply = await self._run("check", group, member_id=member_id, holder=holder, other_ids=suspect_ids)
+        is_present, has_peers, group_epoch, era, *absent_ids = reply
+        return Sighting(
+            is_present=bool(is_present),
+            has_peers=bool(has_peers),
+            group_epoch=group_epoch,
+            era=era.decode(),
+            absent_ids=tuple(absent_id.decode() for absent_id in absent_ids),
+        )
+
+    async def remove_gone(self, group: str, era: str, member_ids: Sequence[str]) -> None:
+        """Let the sessions, permits and locks of these members expire now, if they are still absent in this era."""
+        reply = await self._run("expire", group, era=era, other_ids=member_ids)
+        gone_ids = tuple(gone_id.decode() for gone_id in reply)
+        if not gone_ids:
+            return
+        await self._expire_members(group, gone_ids)
+        for gone_id in gone_ids:
+            await self._expire_locks(group, gone_id)
+            await self._run("forget", group, member_id=gone_id)
+            log.info("Group %r: the process of member %s is gone, so others continue its work.", group, gone_id)
+
+    async def _expire_locks(self, group: str, member_id: str) -> None:
+        """End the locks of a member in all partitions, if its group is a share group."""
+        stored_group = await self._groups.get(group)
+        if not isinstance(stored_group, ShareGroup):
+            return
+        for name in sorted(stored_group.read_topics):
+            topic = self._topics.get(name)
+            if topic is not None:
+                shares = [self._shares.of(topic, partition, group) for partition in range(topic.partitions)]
+                await asyncio.gather(*(share.expire_locks(member_id) for share in shares))
+
+    def forget(self, group: str, member_id: str) -> asyncio.Task[None]:
+        """Start to delete the entry of a member that ends in order. The task does not fail."""
+        return self._tasks.start(self._try_to_run("forget", group, member_id, holder=""))
+
+    def note_closed(self, group: str, member_id: str, holder: str) -> None:
+        """Store in the background that the client of a worker has closed its connection."""
+        self._tasks.start(self._try_to_run("close", group, member_id, holder))
+
+    async def _try_to_run(self, action: str, group: str, member_id: str, holder: str) -> None:
+        with contextlib.suppress(KafkaError):  # then the timeouts apply
+            await self._run(action, group, member_id=member_id, holder=holder)
+
+    def _run(
+        self,
+        action: str,
+        group: str,
+        *,
+        member_id: str = "",
+        holder: str = "",
+        era: str = "",
+        other_ids: Sequence[str] = (),
+    ) -> Awaitable[Any]:
+        """Run one action of presence.lua."""
+        keys = GroupKeys(self._shares.prefix, group)
+        script_keys = (keys.presence, keys.head, keys.sessions, keys.beats, keys.limits)
+        channels = self.get_channel(group, member_id="")
+        return self._groups.run(group, "presence", script_keys, (action, channels, member_id, holder, era, *other_ids))
+
+    async def close(self) -> None:
+        """Wait briefly for the calls in the background, and cancel the rest."""
+        await self._tasks.wait(LAST_CALLS_S)
+        await self._tasks.stop()

@@ -1,0 +1,148 @@
+-- presence: stores which members of a group have an open connection, and finds absent ones (machines/presence.py).
+--
+-- The hash `presence` has the era of the group in the field "", as "<run id of the server>:<time>". Each member that
+-- has been seen present has "<era> <holder> <time>", from its last check. The holder is one of
+--
+--   =<token>    a connection to this server, which has subscribed to the channel "<channels><member id>"
+--   +<token>    a connection to a worker
+--   -           a connection to a worker, which the client has closed
+--
+-- `action` is one of
+--
+--   check     The member is present with `holder`, which is empty if it has no connection. The reply has: is_present,
+--             has_peers, the epoch of the group, the era, and the absent members. It looks at the `other_id`s and at a
+--             random sample, so a call costs the same in a large group, where more members check
+--   expire    Ends the sessions and permits of the `other_id`s that are still absent in `known_era`, and returns their
+--             ids. Their entries stay until the caller has done the rest, so another one can repeat it
+--   close     The client has closed the connection `holder`
+--   forget    Deletes the entry of the member
+--
+-- KEYS     presence head sessions beats limits
+-- ARGV     action channels member_id holder known_era
+-- REST     other_id
+-- RETURNS  value...
+-- USES     clock allow_when_full
+
+local ERA, SUBSCRIBER, CLOSED = '', '=', '-'
+local SAMPLE_SIZE = 16
+local FORGOTTEN_MS = 120000 -- an entry without a session and without a check for so long is deleted
+local NOT_PRESENT = {0, 0, 0, ''}
+
+-- Returns the era, the holder and the time of a member's entry; nil if it has none.
+local function read_entry(id)
+  return string.match(redis.call('HGET', presence, id) or '', '^(%S+) (%S+) (%d+)')
+end
+
+-- Deletes the entry of a member, and with the last one the hash.
+local function delete_entry(id)
+  redis.call('HDEL', presence, id)
+  if redis.call('HLEN', presence) == 1 then redis.call('HDEL', presence, ERA) end
+end
+
+-- Returns how many connections have subscribed to a member's channel; nil if the server or the user does not allow it.
+local function count_subscribers(id)
+  local reply = redis.pcall('PUBSUB', 'SHARDNUMSUB', channels .. id)
+  return type(reply) == 'table' and reply[2] or nil
+end
+
+-- Returns the run id of this server. It is empty if scripts may not read it.
+local function read_run_id()
+  local info = redis.pcall('INFO', 'server')
+  local _, colon = string.find(type(info) == 'string' and info or '', 'run_id:', 1, true)
+  return colon and string.sub(info, colon + 1, colon + 40) or ''
+end
+
+-- Returns the stored era; nil if it is from before a restart or a failover, which end all subscriptions.
+local function read_era(run_id)
+  local era = redis.call('HGET', presence, ERA)
+  return era and string.match(era, '^[^:]*') == run_id and era or nil
+end
+
+-- Returns whether a member has checked in this era, and its connection has closed since.
+local function is_absent(id, era)
+  local entry_era, entry_holder = read_entry(id)
+  if entry_era ~= era then return false end
+  if entry_holder == CLOSED then return true end
+  return string.sub(entry_holder, 1, 1) == SUBSCRIBER and count_subscribers(id) == 0
+end
+
+-- Deletes the entry of a member that has ended by its timeout. One that has just left may still finish its jobs.
+local function delete_if_old(id, now)
+  local _, _, checked_ms = read_entry(id)
+  local is_old = checked_ms and tonumber(checked_ms) + FORGOTTEN_MS < now
+  if is_old and redis.call('HEXISTS', sessions, id) == 0 then delete_entry(id) end
+end
+
+local function check()
+  local _, old_holder = read_entry(member_id)
+  local is_present = holder ~= ''
+  if string.sub(holder, 1, 1) == SUBSCRIBER then is_present = (count_subscribers(member_id) or 0) > 0 end
+  if not old_holder and not (is_present and redis.call('HEXISTS', sessions, member_id) == 1) then return NOT_PRESENT end
+
+  local run_id = read_run_id()
+  local era = read_era(run_id)
+  local has_lost_connection = old_holder and (old_holder ~= holder or not is_present)
+  if not era or has_lost_connection then
+    era = run_id .. ':' .. table.concat(redis.call('TIME'), '.')
+    redis.call('HSET', presence, ERA, era)
+  end
+  if not is_present then
+    delete_entry(member_id)
+    return NOT_PRESENT
+  end
+  local now = clock()
+  redis.call('HSET', presence, member_id, string.format('%s %s %.0f', era, holder, now))
+
+  local has_peers = redis.call('HLEN', presence) > 2 or redis.call('HLEN', sessions) > 1
+  local reply = {1, has_peers and 1 or 0, tonumber(redis.call('HGET', head, 'epoch') or 0), era}
+  local other_ids = {unpack(ARGV, REST)}
+  for _, id in ipairs(redis.call('HRANDFIELD', presence, SAMPLE_SIZE)) do
+    other_ids[#other_ids + 1] = id
+  end
+  local is_done = {[ERA] = true, [member_id] = true}
+  for _, id in ipairs(other_ids) do
+    if not is_done[id] and is_absent(id, era) then
+      reply[#reply + 1] = id
+    elseif not is_done[id] then
+      delete_if_old(id, now)
+    end
+    is_done[id] = true
+  end
+  return reply
+end
+
+-- Deletes the line of a member among the holders of permits: see take_permits.lua.
+local function drop_permits(id)
+  local holders = redis.call('HGET', limits, 'holders')
+  if not holders then return end
+  local kept_lines = {}
+  for line in string.gmatch(holders, '[^\n]+') do
+    if string.match(line, '^%S+') ~= id then kept_lines[#kept_lines + 1] = line end
+  end
+  redis.call('HSET', limits, 'holders', table.concat(kept_lines, '\n'))
+end
+
+local function expire_absent()
+  local gone_ids = {}
+  if read_era(read_run_id()) ~= known_era then return gone_ids end
+  for i = REST, #ARGV do
+    local id = ARGV[i]
+    if is_absent(id, known_era) then
+      gone_ids[#gone_ids + 1] = id
+      redis.call('ZADD', beats, 'XX', clock() - 0.5, id) -- with a fraction, expired_members.lua does not renew it
+      drop_permits(id)
+    end
+  end
+  return gone_ids
+end
+
+allow_when_full(head) -- the work of a dead member must continue, so that it leaves Redis
+if action == 'check' then return check() end
+if action == 'expire' then return expire_absent() end
+local era, stored_holder, checked_ms = read_entry(member_id)
+if action == 'forget' then
+  delete_entry(member_id)
+elseif stored_holder == holder then -- otherwise the member has a new connection already
+  redis.call('HSET', presence, member_id, table.concat({era, CLOSED, checked_ms}, ' '))
+end
+return {}

@@ -1,0 +1,276 @@
+"""Real processes with default options: a killed one is replaced in seconds, and one that lives loses nothing.
+
+The referee is the file in which the processes note what they begin (`tests/support/takeover_service.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from redbroker import RedBroker
+from redbroker.engine.redis.permissions import format_acl_rules
+from redbroker.engine.slots import key_slot
+from redbroker.machines.presence import GRACE_S
+from tests.support.closing_proxy import ClosingProxy
+from tests.support.clusters import Cluster, a_sentinel
+from tests.support.servers import Server, free_port, wait_until
+from tests.support.worker_process import WorkerProcess
+
+SERVICE = Path(__file__).parents[1] / "support" / "takeover_service.py"
+PARTITIONS = 4
+TAKEOVER_S = 5.0
+LONGER_THAN_GRACE_S = GRACE_S + 2.5
+"""A member that is absent for so long would be removed, if the others could be sure."""
+
+
+class Note(NamedTuple):
+    pid: int
+    time_s: float
+
+
+class Service:
+    """The processes of the service, and a sender that reaches Redis directly."""
+
+    def __init__(self, folder: Path, url: str, sender_url: str) -> None:
+        self.processes: dict[int, subprocess.Popen[bytes]] = {}
+        self._url = url
+        self._readers = ["handler", "transaction"]
+        if not url.startswith("kafka"):
+            self._readers.append("stream")
+        self._notes_path = folder / "notes"
+        self._notes_path.touch()
+        self._numbers = itertools.count()
+        self._sender_url = sender_url
+
+    async def _send_orders(self, order: str) -> None:
+        app = RedBroker(self._sender_url)
+        orders = app.topic("orders", value=str, partitions=PARTITIONS)
+        async with app.sending():
+            await asyncio.gather(*(orders.send(order, partition=partition) for partition in range(PARTITIONS)))
+
+    async def _send_job(self) -> None:
+        app = RedBroker(self._sender_url)
+        exports = app.queue("exports", value=str)
+        async with app.sending():
+            await exports.send("report")
+
+    def start_process(self) -> None:
+        process = subprocess.Popen([sys.executable, str(SERVICE), self._url, str(self._notes_path)])
+        self.processes[process.pid] = process
+
+    def start(self, process_count: int) -> subprocess.Popen[bytes]:
+        """Start processes, wait until all have partitions and a job runs, and return the process with the job."""
+        for _ in range(process_count):
+            self.start_process()
+        wait_until(self._do_all_read, 60, "all processes have partitions")
+        asyncio.run(self._send_job())
+        wait_until(lambda: self.read("job:report"), what="the job runs")
+        return self.processes[self.read("job:report")[0].pid]
+
+    def _do_all_read(self) -> bool:
+        return all({note.pid for note in notes} == self.processes.keys() for notes in self.send_round().values())
+
+    def send_round(self) -> dict[str, list[Note]]:
+        """Send an order to each partition, and return the notes of each reader when all have handled these."""
+        order = f"order-{next(self._numbers)}"
+        asyncio.run(self._send_orders(order))
+        for reader in self._readers:
+            name = f"{reader}:{order}"
+            wait_until(lambda name=name: len(self.read(name)) >= PARTITIONS, what=name)
+        return {reader: self.read(f"{reader}:{order}") for reader in self._readers}
+
+    def read(self, what: str) -> list[Note]:
+        lines = [line.split() for line in self._notes_path.read_text().splitlines()]
+        return [Note(int(pid), float(time_s)) for name, pid, time_s in lines if name == what]
+
+    def measure_takeover_s(self, since_s: float) -> float:
+        """Return how long after `since_s` all partitions were read again, and the job had begun again."""
+        notes = list(itertools.chain(*self.send_round().values()))
+        wait_until(lambda: len(self.read("job:report")) == 2, what="the job runs again")
+        return max(note.time_s for note in [*notes, *self.read("job:report")]) - since_s
+
+    def assert_replaced(self, victim: subprocess.Popen[bytes]) -> None:
+        """Kill a process, and check that the others continue its work in time."""
+        victim.kill()
+        victim.wait()
+        assert self.measure_takeover_s(since_s=time.time()) < TAKEOVER_S
+        assert not self.read("lost")
+
+    def assert_nothing_lost(self) -> None:
+        time.sleep(LONGER_THAN_GRACE_S)
+        assert self._do_all_read()
+        assert len(self.read("job:report")) == 1
+        assert not self.read("lost")
+
+
+StartService = Callable[..., Service]
+
+
+@pytest.fixture
+def create_service(tmp_path: Path) -> Iterator[StartService]:
+    services = []
+
+    def create(url: str, sender_url: str | None = None) -> Service:
+        services.append(Service(tmp_path, url, sender_url or url))
+        return services[-1]
+
+    yield create
+    for service in services:
+        for process in service.processes.values():
+            process.kill()
+            process.wait()
+
+
+@contextlib.contextmanager
+def stopped(process: subprocess.Popen[bytes]) -> Iterator[None]:
+    """Stop a process, so that it cannot connect again, until well after the grace period behind the block."""
+    process.send_signal(signal.SIGSTOP)
+    yield
+    time.sleep(LONGER_THAN_GRACE_S)
+    process.send_signal(signal.SIGCONT)
+
+
+def close_all_connections(server: Server) -> None:
+    server.commands(("CLIENT", "KILL", "TYPE", "pubsub"), ("CLIENT", "KILL", "TYPE", "normal"))
+
+
+def test_others_continue_the_work_of_a_killed_process(valkey: Server, create_service: StartService) -> None:
+    service = create_service(valkey.url)
+    service.assert_replaced(service.start(2))
+
+
+@pytest.mark.long
+def test_all_others_continue_through_a_worker(valkey: Server, create_service: StartService) -> None:
+    with WorkerProcess(valkey.url) as worker:
+        service = create_service(f"kafka://127.0.0.1:{worker.wait_ready()}", valkey.url)
+        service.assert_replaced(service.start(3))
+
+
+@pytest.mark.long
+def test_a_restarted_process_continues_its_own_work(tmp_path: Path, create_service: StartService) -> None:
+    service = create_service(f"embedded:{tmp_path / 'data'}")
+    victim = service.start(1)
+    victim.kill()
+    victim.wait()
+    service.start_process()
+    wait_until(lambda: len(service.read("started")) == 2, what="the new process has started")
+    assert service.measure_takeover_s(since_s=service.read("started")[1].time_s) < TAKEOVER_S
+
+
+@pytest.mark.long
+def test_a_stopped_process_loses_nothing_if_redis_closes_all_connections(
+    redis7: Server, create_service: StartService
+) -> None:
+    service = create_service(redis7.url)
+    process = service.start(2)
+    with stopped(process):
+        close_all_connections(redis7)
+    service.assert_nothing_lost()
+    service.assert_replaced(process)
+
+
+@pytest.mark.long
+def test_a_process_loses_nothing_if_only_its_connections_are_closed(
+    valkey: Server, create_service: StartService
+) -> None:
+    service = create_service(valkey.url)
+    service.start(2)
+    for line in valkey.command("CLIENT", "LIST", "TYPE", "pubsub").splitlines():
+        valkey.command("CLIENT", "KILL", "ID", line.split()[0].removeprefix(b"id="))
+        time.sleep(1.5)
+    service.assert_nothing_lost()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("through_worker", [False, True])
+def test_a_proxy_that_is_away_costs_nothing(valkey: Server, create_service: StartService, through_worker: bool) -> None:
+    with contextlib.ExitStack() as stack:
+        if through_worker:
+            port = free_port()
+            proxy = stack.enter_context(ClosingProxy(port))
+            worker = WorkerProcess(
+                valkey.url, listeners=f"plain=plaintext://127.0.0.1:{port},advertise=127.0.0.1:{proxy.port}"
+            )
+            stack.enter_context(worker).wait_ready()
+        else:
+            proxy = stack.enter_context(ClosingProxy(valkey.port))
+        scheme = "kafka" if through_worker else "redis"
+        service = create_service(f"{scheme}://127.0.0.1:{proxy.port}", valkey.url)
+        process = service.start(2)
+        with stopped(process):
+            proxy.stop()
+            time.sleep(LONGER_THAN_GRACE_S)
+            proxy.start()
+        service.assert_nothing_lost()
+        service.assert_replaced(process)
+
+
+@pytest.mark.long
+def test_a_restart_of_redis_costs_nothing(create_service: StartService) -> None:
+    with Server("--appendonly", "yes", "--appendfsync", "always") as server:
+        service = create_service(server.url)
+        process = service.start(2)
+        with stopped(process):
+            server.restart()
+        service.assert_nothing_lost()
+        service.assert_replaced(process)
+
+
+@pytest.mark.long
+def test_a_failover_with_sentinel_costs_nothing(create_service: StartService) -> None:
+    with a_sentinel() as servers:
+        service = create_service(servers.url)
+        process = service.start(2)
+        time.sleep(1)  # the replica gets the lock of the job
+        servers.kill_master()
+        wait_until(lambda: servers.replica.info("role") == "master", what="the replica is promoted")
+        servers.master.options = ("--replicaof", "127.0.0.1", str(servers.replica.port))
+        servers.master.start()
+        service.assert_nothing_lost()
+        service.assert_replaced(process)
+
+
+@pytest.mark.long
+def test_a_failover_in_a_cluster_costs_nothing(cluster: Cluster, create_service: StartService) -> None:
+    service = create_service(cluster.url)
+    process = service.start(2)
+    cluster.failover(key_slot(b"{g:exports}"))
+    cluster.failover(key_slot(b"{g:shipping}"))
+    service.assert_nothing_lost()
+    service.assert_replaced(process)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("signal_number", [signal.SIGKILL, signal.SIGTERM])
+def test_a_worker_that_ends_costs_nothing(valkey: Server, create_service: StartService, signal_number: int) -> None:
+    with WorkerProcess(valkey.url) as one, WorkerProcess(valkey.url) as other:
+        workers = {one.wait_ready(): one, other.wait_ready(): other}
+        service = create_service("kafka://" + ",".join(f"127.0.0.1:{port}" for port in workers), valkey.url)
+        process = service.start(2)
+        with stopped(process):
+            workers[min(workers)].process.send_signal(signal_number)  # members are present at the first address
+        service.assert_nothing_lost()
+        service.assert_replaced(process)
+
+
+@pytest.mark.long
+def test_a_redis_user_without_the_command_keeps_the_timeouts(create_service: StartService) -> None:
+    with Server() as server:
+        rules = format_acl_rules("rb", worker=False).split()
+        server.command("ACL", "SETUSER", "app", ">secret", *rules, "-pubsub")
+        service = create_service(f"redis://app:secret@{server.address}", server.url)
+        service.start(2).kill()
+        time.sleep(LONGER_THAN_GRACE_S)
+        assert len(service.read("job:report")) == 1
+        assert not server.command("KEYS", "*:presence")
