@@ -3,33 +3,66 @@
 from __future__ import annotations
 
 import asyncio
+import math
+import time
 import traceback
+from collections.abc import Callable, Hashable
 from pathlib import Path
 from types import FrameType, TracebackType
 
+from redbroker.base.logs import SharedTraceback
+from redbroker.base.own_code import is_own_file, is_sdk_or_standard_file
+from redbroker.base.tracebacks import Line, list_lines, list_linked_errors
+
 PACKAGE = Path(__file__).parents[1]
 INTERNAL_FOLDERS = (str(PACKAGE / "app"), str(PACKAGE / "client"), str(Path(asyncio.__file__).parent))
-LINES_MAX = 1_000
+FAILURES_MAX = 1_000
+SHARED_S = 3_600.0
+"""After this time, a traceback is logged again, because the log may no longer have the first one."""
 
 
 class LoggedTracebacks:
-    """Remembers which tracebacks were logged, so that each failing line of code logs its traceback once."""
+    """Remembers which tracebacks were logged, so that equal failures share one for `SHARED_S`.
 
-    def __init__(self) -> None:
-        self._logged_sites: set[str] = set()
+    Failures are equal if their errors and their causes have the same types, and the same lines of the user's code.
+    """
+
+    def __init__(self, clock: Callable[[], float] = time.monotonic) -> None:
+        self._clock = clock
+        self._first_logged: dict[Hashable, tuple[float, str]] = {}  # by failure: when, and for which record
 
     def return_if_new(self, error: BaseException) -> BaseException | None:
-        """Return the error if its type was not seen at this line of code before, and remember that. Else return None.
+        """Return the error if no equal one was seen lately, and remember it. Else return None.
 
-        Pass the result as `exc_info` of a log call. An error without a traceback also gives None.
+        Pass the result as `exc_info` of a log call below the level ERROR. An error without a traceback also gives None.
         """
-        error_site = f"{type(error).__name__}{format_error_location(error)}"
-        if error.__traceback__ is None or error_site in self._logged_sites:
+        if error.__traceback__ is None or self._find_or_add(error, name="", is_error_line=False) is not None:
             return None
-        if len(self._logged_sites) >= LINES_MAX:
-            self._logged_sites.clear()
-        self._logged_sites.add(error_site)
         return error
+
+    def share(self, error: BaseException, name: str) -> BaseException | SharedTraceback:
+        """Return the `exc_info` for an ERROR line about `name`, such as a record. Error trackers always get the error.
+
+        If an equal failure was logged lately, formatters refer to that line instead of printing the traceback again.
+        """
+        first_name = self._find_or_add(error, name, is_error_line=True)
+        return error if first_name is None else SharedTraceback.of(error, first_name)
+
+    def _find_or_add(self, error: BaseException, name: str, *, is_error_line: bool) -> str | None:
+        """Return the name under which an equal failure was logged. If there is none, remember this one.
+
+        ERROR lines do not rely on the tracebacks of other lines, because the log may leave those out.
+        """
+        sites = frozenset((type(linked).__qualname__, _find_own_line(linked)) for linked in list_linked_errors(error))
+        failure = (sites, is_error_line)
+        now_s = self._clock()
+        logged_s, first_name = self._first_logged.get(failure, (-math.inf, ""))
+        if now_s - logged_s < SHARED_S:
+            return first_name
+        if len(self._first_logged) >= FAILURES_MAX:
+            self._first_logged.clear()
+        self._first_logged[failure] = (now_s, name)
+        return None
 
 
 def format_error(error: BaseException) -> str:
@@ -43,22 +76,45 @@ def format_error(error: BaseException) -> str:
 def format_error_location(error: BaseException) -> str:
     """Format where an error was raised, with a leading space: ` (app.py:14 in total_of)`.
 
-    That is the last line outside of the SDK and asyncio. If there is none, the result is empty.
+    That is the last line of the user's own code, and not one of a library. If there is none, the result is empty.
     """
-    stack = traceback.walk_tb(error.__traceback__)
-    user_frames = [(frame, line) for frame, line in stack if not _is_internal(frame)]
-    if not user_frames:
+    line = _find_own_line(error)
+    if line is None:
         return ""
-    frame, line = user_frames[-1]
-    return f" ({Path(frame.f_code.co_filename).name}:{line} in {frame.f_code.co_name})"
+    file, number, function = line
+    return f" ({Path(file).name}:{number} in {function})"
 
 
 def format_traceback(error: BaseException, bytes_max: int) -> str:
-    """Format the traceback without the SDK's frames above the user's code, and keep its last `bytes_max` bytes."""
+    """Format the traceback without the SDK's frames above the user's code, in at most `bytes_max` bytes.
+
+    A longer one keeps its end. If libraries fill that, the last line of the user's code is put before it.
+    """
     trace = _skip_internal_frames(error.__traceback__)
-    lines = traceback.TracebackException(type(error), error, trace, compact=True).format()
-    encoded = "".join(lines).encode(errors="replace")
-    return encoded[-bytes_max:].decode(errors="ignore")  # the cut can be inside a character
+    text = "".join(traceback.TracebackException(type(error), error, trace, compact=True).format())
+    end = _keep_end(text, bytes_max)
+    line = _find_own_line(error)
+    if line is None:
+        return end
+    [own_frame] = traceback.format_list([traceback.FrameSummary(*line)])
+    beginning = _keep_end(f"{own_frame}  ...\n", bytes_max)
+    beginning_bytes = len(beginning.encode())
+    if beginning.splitlines()[0] in end or beginning_bytes > bytes_max // 2:
+        return end
+    return beginning + _keep_end(text, bytes_max - beginning_bytes)
+
+
+def _keep_end(text: str, bytes_max: int) -> str:
+    return text.encode(errors="replace")[-bytes_max:].decode(errors="ignore")  # the cut can be inside a character
+
+
+def _find_own_line(error: BaseException) -> Line | None:
+    """Return the last line of the user's code in the traceback of an error, or None."""
+    lines = [line for line in list_lines(error) if not is_sdk_or_standard_file(line[0])]
+    own_lines = [line for line in lines if is_own_file(line[0])]
+    if not own_lines and lines and lines[0][0] in ("<string>", "<stdin>"):  # the program has no file
+        own_lines = [line for line in lines if line[0] == lines[0][0]]
+    return own_lines[-1] if own_lines else None
 
 
 def _is_internal(frame: FrameType) -> bool:

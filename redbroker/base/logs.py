@@ -23,6 +23,19 @@ PROCESS_LOG_FIELDS: dict[str, object] = {}
 """Fields of every log line of this process."""
 
 
+class SharedTraceback(tuple[Any, Any, Any]):
+    """An `exc_info` whose traceback is in the log already. Handlers get all of it, but formatters print only `note`."""
+
+    note: str
+
+    @classmethod
+    def of(cls, error: BaseException, first_name: str) -> SharedTraceback:
+        """Return the `exc_info` of an error whose traceback was logged with the line about `first_name`."""
+        exc_info = cls((type(error), error, error.__traceback__))
+        exc_info.note = f"  The traceback is the same as for {first_name}."
+        return exc_info
+
+
 class StderrHandler(logging.Handler):
     """Writes log records to standard error, as JSON if `log_format` is "json", and else as text."""
 
@@ -82,8 +95,11 @@ def _escape_record(record: logging.LogRecord) -> None:
 
     A message or traceback without control characters is left untouched. That matters because error trackers group
     records by the template in `msg`, and formatters use their own traceback style only if `exc_text` is not set.
+    A `SharedTraceback` gets its note there.
     """
-    if record.exc_info:
+    if isinstance(record.exc_info, SharedTraceback):
+        record.exc_text = escape_controls(record.exc_info.note)
+    elif record.exc_info:
         parts = format_exception(*record.exc_info)
         escaped_parts = [_escape_traceback_part(part) for part in parts]
         if escaped_parts != parts:

@@ -13,6 +13,7 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Protocol, TypeVar, Union, get_args, get_origin
 
 from redbroker.base.callables import resolve_signature
+from redbroker.base.own_code import mark_as_own
 from redbroker.streams.nodes import build_topology_error
 from redbroker.streams.records import Records
 from redbroker.streams.values.first_result import FirstResultCheck, describe_function
@@ -62,6 +63,7 @@ def adapt_to_key(
         raise build_topology_error(
             f"{function.__name__} has a yield, and only flat_map takes several results. Fix: return one value"
         )
+    mark_as_own(function)
     has_key = takes_key(function, extra_arguments)
     if not has_key and not _accepts_arguments(function, 1 + extra_arguments):
         name = getattr(function, "__name__", repr(function))

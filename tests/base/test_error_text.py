@@ -2,7 +2,17 @@
 
 from __future__ import annotations
 
-from redbroker.base.error_text import LoggedTracebacks, format_error, format_error_location, format_traceback
+import functools
+import json
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from redbroker import RedBroker
+from redbroker.base.error_text import SHARED_S, LoggedTracebacks, format_error, format_error_location, format_traceback
 
 
 class SilentError(Exception):
@@ -50,3 +60,57 @@ def test_the_traceback_of_each_line_of_code_is_logged_once() -> None:
     assert [tracebacks.return_if_new(caught()) is not None for _ in range(3)] == [True, False, False]
     assert tracebacks.return_if_new(caught(ValueError())) is not None
     assert tracebacks.return_if_new(ValueError()) is None
+
+
+def test_an_error_line_refers_to_an_equal_one_of_the_last_hour() -> None:
+    now_s = 0.0
+    tracebacks = LoggedTracebacks(lambda: now_s)
+    error = caught()
+    assert tracebacks.return_if_new(error) is error  # the log may leave that line out
+    assert tracebacks.share(error, "orders:0:1") is error
+    exc_info = tracebacks.share(error, "orders:0:2")
+    assert exc_info == (KeyError, error, error.__traceback__)
+    assert exc_info.note.endswith("orders:0:1.")
+    with_cause = caught()
+    with_cause.__cause__ = OSError()
+    assert tracebacks.share(with_cause, "orders:0:3") is with_cause
+    now_s += SHARED_S
+    assert tracebacks.share(error, "orders:0:4") is error
+
+
+def query_missing_table() -> None:
+    with sa.create_engine("sqlite://").connect() as db:
+        db.execute(sa.text("SELECT * FROM missing"))
+
+
+def parse_nothing() -> None:
+    json.loads("")
+
+
+def raised_by(function: Callable[[], object]) -> BaseException:
+    with pytest.raises(Exception, match=r".") as failure:
+        function()
+    return failure.value.with_traceback(failure.tb.tb_next)
+
+
+@pytest.mark.parametrize("function", [query_missing_table, parse_nothing])
+def test_the_location_is_not_that_of_a_library(function: Callable[[], None]) -> None:
+    error = raised_by(function)
+    assert format_error_location(error).endswith(f" in {function.__name__})")
+    text = format_traceback(error, 600)
+    assert f", in {function.__name__}\n" in text
+    assert text.endswith(f"{error}\n")
+    assert len(text.encode()) <= 600
+
+
+def test_an_error_without_a_line_of_the_user_has_no_location() -> None:
+    assert format_error_location(raised_by(functools.partial(sa.create_engine, "nothing"))) == ""
+
+
+@pytest.mark.parametrize("file", ["/venv/lib/python3/site-packages/shop/billing.py", "<stdin>"])
+def test_a_service_is_no_library_wherever_it_is(file: str) -> None:
+    service: dict[str, Any] = {"sa": sa}
+    exec(compile("def bill(order):\n    sa.create_engine(order)", file, "exec"), service)
+    RedBroker("embedded:").topic("orders").subscribe(group="g")(service["bill"])
+    error = raised_by(functools.partial(service["bill"], "nothing"))
+    assert format_error_location(error) == f" ({Path(file).name}:2 in bill)"

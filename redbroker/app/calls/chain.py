@@ -14,11 +14,13 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from redbroker.app.calls.attempt_errors import ATTEMPT_ERRORS, release_after_attempt
 from redbroker.app.calls.batch_spans import open_batch_span
 from redbroker.app.calls.handler import Arguments, Handler, InChild
 from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.calls.threads import Threads
 from redbroker.base.error_text import LoggedTracebacks
+from redbroker.base.tracebacks import release_frames
 from redbroker.client.tracing import has_provider, load_opentelemetry, processing
 from redbroker.jobs.records import RESERVED_HEADERS
 
@@ -94,6 +96,8 @@ class Chain:
             needs_span = api is not None and (
                 batch or may_carry_trace or api.context.get_current() or has_provider(api)
             )
+            errors: list[BaseException] = []
+            ATTEMPT_ERRORS.set(errors if self._failures is None else None)  # a test keeps them whole
             try:
                 if not needs_span:
                     return await work(subject, None)
@@ -103,6 +107,13 @@ class Chain:
             except asyncio.CancelledError:
                 self.counts.interrupted += 1
                 raise
+            except Exception as error:
+                if any(noted is error for noted in errors):
+                    errors.clear()  # it stops the runner, and is yet to be logged
+                raise
+            finally:
+                while errors:
+                    release_frames(errors.pop())
 
     def create_handler(
         self,
@@ -130,7 +141,8 @@ class Chain:
         )
 
     def note_failure(self, record: ConsumerRecord, error: Exception) -> None:
-        """Add a failed attempt to the `failures` of the test, if one runs."""
+        """Note the error of an attempt, also in the `failures` of the test, if one runs."""
+        release_after_attempt(error)
         if self._failures is not None:
             self._failures.append((record, error))
 

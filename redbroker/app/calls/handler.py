@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import TYPE_CHECKING, Any, Protocol, get_args
 
+from redbroker.app.calls.attempt_errors import release_after_attempt
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.django_connections import call_with_connections, close_broken_connections, uses_django
 from redbroker.app.calls.hooks import Hook, enter_hooks, enter_sync_hooks
@@ -37,6 +38,7 @@ from redbroker.base.callables import (
     unwrap_layers,
     warn_of_function,
 )
+from redbroker.base.own_code import mark_as_own
 from redbroker.client.clock import Clock
 from redbroker.client.errors import to_ordinary_exception
 
@@ -107,6 +109,7 @@ class Handler:
         layers = unwrap_layers(function, decorated=False)
         if any(map(is_generator_function, layers)):
             raise TypeError(f"{self.name} yields, so calling it runs nothing. Fix: return, or `await ctx.send(…)`.")
+        mark_as_own(function)
         self._function = function
         self._timeout_s = timeout_s
         self._clock = clock or Clock()
@@ -163,13 +166,12 @@ class Handler:
                     result = await self._await_in_time_limit(self._call(value, context))
                 await call.finish()
                 return result
-        except TimeoutError as error:
-            if call.limit and call.limit.expired():
-                raise self._build_timeout_error(error.__context__) from None
-            raise
-        except (Exception, KeyboardInterrupt):
-            raise
         except BaseException as error:
+            release_after_attempt(error)
+            if isinstance(error, TimeoutError) and call.limit and call.limit.expired():
+                raise self._build_timeout_error(error.__context__) from None
+            if isinstance(error, Exception | KeyboardInterrupt):
+                raise
             if isinstance(error, GeneratorExit):
                 is_in_own_task = get_running_loop_or_none() and asyncio.current_task() is task
                 if not is_in_own_task:
@@ -182,6 +184,7 @@ class Handler:
         finally:
             call.discard()
             CURRENT_CALL.reset(token)
+            del task  # if an error ends the task, that keeps this frame, and the two would keep each other
 
     def call_in_this_thread(self, value: Any, context: Any) -> Any:
         """Call a synchronous function with its synchronous hooks, without a time limit, and return its result.

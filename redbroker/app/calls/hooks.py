@@ -24,6 +24,7 @@ from redbroker.base.callables import (
     resolve_signature,
     unwrap_layers,
 )
+from redbroker.base.own_code import mark_as_own
 
 
 class Hook:
@@ -43,6 +44,7 @@ class Hook:
             )
         if caches_unstarted_work(function):
             raise TypeError(f"The hook {name} has a cache, but a generator runs only once. Fix: remove the cache.")
+        mark_as_own(function)
         self._function = function
         self.is_async = inspect.isasyncgenfunction(generator)
         signature = resolve_signature(function)

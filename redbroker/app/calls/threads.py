@@ -20,6 +20,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Protocol, TypeVar
 
 from redbroker.base.python_internals import lacks_executor
+from redbroker.base.tracebacks import release_frames
 from redbroker.client.errors import to_ordinary_exception
 
 T = TypeVar("T")
@@ -171,6 +172,8 @@ class Threads:
             self._thread_count -= 1  # a thread ends after a failed call
         if future.done():  # the waiting task was cancelled, and has counted this call as late
             self.late_call_count -= 1
+            if error is not None:
+                release_frames(error)
         elif error is None:
             future.set_result(result)
         else:

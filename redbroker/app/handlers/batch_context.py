@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple
 
+from redbroker.app.calls.attempt_errors import release_after_attempt
 from redbroker.app.calls.context import SendingContext
 from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.retries import History, find_earlier_attempts
@@ -82,6 +83,7 @@ class BatchRecord:
             raise TypeError(f'error = {error!r} is wrong: it is an exception, as in fail(ValueError("no customer")).')
         if self.has_ended:
             raise RuntimeError(FAILED_TOO_LATE)
+        release_after_attempt(error)
         if self.error is None:
             self.error = error
             if self._on_failure is not None:

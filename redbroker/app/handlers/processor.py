@@ -328,7 +328,9 @@ class RecordProcessor:
             await self._send_to_dlq(record, error)
         else:
             self._counts.skipped += 1
-            log.error("%s cannot be decoded and is skipped: %s", self._name(record), error, exc_info=error)
+            name = self._name(record)
+            exc_info = self._chain.tracebacks.share(error, name)
+            log.error("%s cannot be decoded and is skipped: %s", name, error, exc_info=exc_info)
 
     async def _send_to_dlq(self, record: ConsumerRecord, error: Exception) -> None:
         """Store the record in the dead-letter topic, with the error in its headers."""
@@ -343,6 +345,7 @@ class RecordProcessor:
             error,
             group=group,
             before=history,
+            tracebacks=self._chain.tracebacks,
             source=source,
             behind_offset=self.find_failed_before(record),
         )

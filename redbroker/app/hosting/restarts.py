@@ -14,8 +14,9 @@ from redbroker.app.calls.threads import Threads
 from redbroker.app.hosting.stalls import OBSERVE_S, StallWatch
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.base.error_text import format_error
+from redbroker.base.error_text import LoggedTracebacks, format_error
 from redbroker.base.progress import RERUN_CAUSES, DueStep, RerunCause
+from redbroker.base.tracebacks import release_frames
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
@@ -77,6 +78,7 @@ class RestartableRunner:
         now_s = asyncio.get_running_loop().time
         backoff = Backoff(BACKOFF_S, BACKOFF_S_MAX)
         hanging_pools = list[Threads]()
+        tracebacks = LoggedTracebacks()
         while True:
             began_s = now_s()
             watching = asyncio.create_task(self._clear_failure_when_working())
@@ -95,7 +97,11 @@ class RestartableRunner:
                 self.failure = error
                 delay_s = backoff.next_delay_s()
                 message = self.runner.failure_message
-                log.exception("%s until the next start, in %g s: %s", message, delay_s, format_error(error))
+                exc_info = tracebacks.share(error, "an earlier failure")
+                log.error(
+                    "%s until the next start, in %g s: %s", message, delay_s, format_error(error), exc_info=exc_info
+                )
+                release_frames(error)
             finally:
                 watching.cancel()
             await asyncio.sleep(delay_s)

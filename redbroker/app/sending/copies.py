@@ -9,7 +9,7 @@ from typing import Any, Protocol
 from redbroker.app.retries import BEHIND_HEADER, SOURCE_HEADER, Headers, History, build_failure_headers
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.base.error_text import format_error, format_error_location
+from redbroker.base.error_text import LoggedTracebacks, format_error, format_error_location
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import format_record_position
 from redbroker.client.types import ConsumerRecord, Sent
@@ -49,6 +49,7 @@ async def send_to_dlq(
     error: BaseException,
     group: str,
     before: History,
+    tracebacks: LoggedTracebacks | None = None,
     source: str | None = None,
     behind_offset: int | None = None,
 ) -> None:
@@ -70,4 +71,10 @@ async def send_to_dlq(
     else:  # it waits for a transaction, so it has no offset yet
         command = f"list {dead_letter.topic}"
     cause = format_error(error) + format_error_location(error)
-    log.error("%s is now a dead letter (redbroker dlq %s): %s", name, command, cause, exc_info=error)
+    log.error(
+        "%s is now a dead letter (redbroker dlq %s): %s",
+        name,
+        command,
+        cause,
+        exc_info=(tracebacks or LoggedTracebacks()).share(error, name),
+    )

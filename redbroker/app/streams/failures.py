@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING
 from redbroker.app.retries import build_failure_headers, parse_history
 from redbroker.app.streams.repetition import find_repetition
 from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.base.error_text import format_error, format_error_location
+from redbroker.base.error_text import LoggedTracebacks, format_error, format_error_location
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.tracebacks import release_frames
 from redbroker.base.types import format_record_position
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.failures import DeadLetter, Failures, Repetition
@@ -84,6 +85,7 @@ class StreamFailures(Failures):
         self._application_id = application_id
         self._clock = clock
         self._repetitions: dict[tuple[Source, Node], Repetition] = {}
+        self._tracebacks = LoggedTracebacks()
         self.after_max_ms = after_max_ms
         self.continues = any(source.on_failure != "raise" for source in topology.sources.values())
 
@@ -170,10 +172,13 @@ class StreamFailures(Failures):
             ) from error
         reason = ". ".join([reason, *getattr(error, "__notes__", ())])
         dlq = next((source.dlq for source in own_sources or origins if source.on_failure == "dead-letter"), None)
+        exc_info = self._tracebacks.share(error, name)
         if dlq is None:
-            log.error("%s cannot be processed and is skipped: %s", name, reason, exc_info=error)
+            log.error("%s cannot be processed and is skipped: %s", name, reason, exc_info=exc_info)
+            release_frames(error)
             return None
-        log.error("%s is now a dead letter (redbroker dlq list %s): %s", name, dlq, reason, exc_info=error)
+        log.error("%s is now a dead letter (redbroker dlq list %s): %s", name, dlq, reason, exc_info=exc_info)
         history = parse_history(record if own_sources else record._replace(headers=()))
         headers = build_failure_headers(record, error, self._application_id, before=history._replace(attempts=0))
+        release_frames(error)
         return DeadLetter(dlq, headers, self._clock.now_ms())

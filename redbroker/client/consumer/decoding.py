@@ -8,6 +8,7 @@ from collections.abc import Callable
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
+from redbroker.base.error_text import LoggedTracebacks
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.errors import BrokenBatchError
@@ -22,6 +23,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("redbroker.client.consumer.fetch_buffer")  # programs filter logs by this name
 
+TRACEBACKS = LoggedTracebacks()
 GET_HEADERS = itemgetter(ConsumerRecord._fields.index("headers"))
 
 
@@ -89,15 +91,14 @@ def _deserialize(
             key = record.key if record.key is None or decode_key is None else decode_key(record.key)
             value = record.value if record.value is None or decode_value is None else decode_value(record.value)
         except Exception as cause:
+            name = format_record_position(*partition, record.offset)
             error = KafkaError(
-                ErrorCode.CORRUPT_MESSAGE,
-                f"{format_record_position(*partition, record.offset)}: the deserializer failed with"
-                f" {type(cause).__name__}: {cause}.",
+                ErrorCode.CORRUPT_MESSAGE, f"{name}: the deserializer failed with {type(cause).__name__}: {cause}."
             )
             error.__cause__ = cause
             if config.undecodable == "raise":
                 return deserialized, record.offset, error
-            log.error("A record cannot be decoded and is skipped: %s", error, exc_info=error)
+            log.error("A record cannot be decoded and is skipped: %s", error, exc_info=TRACEBACKS.share(error, name))
             skipped[partition.topic] += 1
             continue
         deserialized.append(record._replace(key=key, value=value))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
@@ -47,9 +48,11 @@ class MapAsync(Operator):
 
         try:
             async with asyncio.TaskGroup() as group:
-                for _ in range(min(self._concurrency, len(results))):
-                    group.create_task(work())
+                workers = [group.create_task(work()) for _ in range(min(self._concurrency, len(results)))]
         except ExceptionGroup as errors:
+            for worker in workers:  # a task keeps the frames of its error until that is raised
+                with contextlib.suppress(Exception, asyncio.CancelledError):
+                    worker.result()
             raise errors.exceptions[0] from None
         records, results = self._guard.settle(records, results, refused)
         await self.forward(records.with_values(results))

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
+from redbroker.base.tracebacks import release_frames
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.streams.stored_task import StateError
 from redbroker.streams.batch_size import TooManyResults
@@ -98,6 +99,7 @@ class Processor:
             has_too_many = isinstance(failure, TooManyResults)
             task_input, records = runs[0]
             if len(runs) > 1 or len(records) > 1:
+                release_frames(failure)
                 for chunk in split_runs(runs, CHUNKS_IF_TOO_MANY if has_too_many else 2):
                     if has_too_many:
                         await self._committer.begin_commit()
@@ -106,6 +108,7 @@ class Processor:
             if not is_retry and await self._does_due_work_fail(self._last_record_ms):
                 # The record may be fine, because the timers and windows that are due before it fail without it, too.
                 # Handle these first, with commits of their own, and then retry the record.
+                release_frames(failure)
                 time = self._context.time
                 due_ms = time.cap_due_time(self._last_record_ms)
                 time.seen_ms = max(time.seen_ms, due_ms)  # what closes stays closed, also if the record fails
@@ -116,6 +119,7 @@ class Processor:
                 await self.process(runs, is_retry=True)
                 return
             await self._handle_failed_record(task_input, records[0], failure)
+            release_frames(failure)
         else:
             self._blocked_idle.note_success()
         self._buffer.mark_done(runs)

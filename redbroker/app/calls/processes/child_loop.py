@@ -20,6 +20,7 @@ from redbroker.app.calls.processes.messages import read, send
 from redbroker.app.calls.processes.progress import Progress
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.python_internals import run_exit_functions
+from redbroker.base.tracebacks import release_frames
 from redbroker.client.blocking import close_all
 from redbroker.client.errors import to_ordinary_exception
 from redbroker.client.tracing import load_opentelemetry
@@ -84,6 +85,7 @@ def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket
         except BaseException as error:
             value = describe(to_ordinary_exception(error))
             kind = "raised"
+            release_frames(error)
         flush_output()
         if os.getpid() != pid:  # the function has forked, and has returned in both processes
             os._exit(0)

@@ -11,10 +11,9 @@ import functools
 import io
 import pickle
 import sys
-import traceback
-from collections.abc import Iterator
-from types import FunctionType, TracebackType
 from typing import Any, NamedTuple
+
+from redbroker.base.tracebacks import Line, build_traceback, list_lines
 
 BYTES_MAX = 1 << 20
 FRAMES_MAX = 200
@@ -41,7 +40,7 @@ class Failure(NamedTuple):
     text: str
     pickled: bytes | None
     attributes: dict[str, Any]
-    frames: list[tuple[str, int, str]]
+    frames: list[Line]
     cause: Failure | None
     context: Failure | None
     members: list[Failure]  # of an exception group
@@ -53,10 +52,6 @@ def describe(error: BaseException, depth: int = CAUSES_MAX) -> Failure:
     with contextlib.suppress(Exception):
         pickled = pickle.dumps(error)
     attributes = {name: value for name, value in vars(error).items() if _is_small_primitive(value)}
-    frames = [
-        (frame.f_code.co_filename, line or 0, frame.f_code.co_name)
-        for frame, line in traceback.walk_tb(error.__traceback__)
-    ]
     classes = tuple(_identify_class(base) for base in type(error).__mro__ if issubclass(base, BaseException))
     text = to_string(error)[:BYTES_MAX]
     cause = None
@@ -74,7 +69,7 @@ def describe(error: BaseException, depth: int = CAUSES_MAX) -> Failure:
         text=text,
         pickled=pickled if pickled and len(pickled) <= BYTES_MAX else None,
         attributes=attributes,
-        frames=frames[-FRAMES_MAX:],
+        frames=list_lines(error)[-FRAMES_MAX:],
         cause=cause,
         context=context,
         members=members,
@@ -90,19 +85,7 @@ def rebuild(failure: Failure) -> BaseException:
         BaseException.__setattr__(error, "__cause__", rebuild(failure.cause))  # works for a frozen dataclass, too
     if failure.context is not None:
         BaseException.__setattr__(error, "__context__", rebuild(failure.context))
-    # Python cannot create frames directly. So for each one, create a generator from a copy of `_no_code` that has the
-    # right file, name and line, and take its frame. A traceback is built from the innermost frame outwards.
-    trace = None
-    for file, line, function in reversed(failure.frames):
-        code = _no_code.__code__.replace(co_filename=file, co_name=function, co_firstlineno=line)
-        generator = FunctionType(code, {})()
-        trace = TracebackType(tb_next=trace, tb_frame=generator.gi_frame, tb_lasti=-1, tb_lineno=line)
-    return error.with_traceback(trace)
-
-
-def _no_code() -> Iterator[None]:
-    """Serve as the code of rebuilt frames: a generator has a frame before it runs, and its code can be renamed."""
-    yield
+    return error.with_traceback(build_traceback(failure.frames))
 
 
 def _is_small_primitive(value: Any) -> bool:
