@@ -7,6 +7,7 @@ import os
 import re
 import signal
 import time
+from types import SimpleNamespace
 
 import anyio
 import pytest
@@ -184,6 +185,25 @@ async def test_the_time_of_the_first_attempt_does_not_count_as_waiting_for_redis
     attempts = []
     settings = Settings(storage_url="redis://127.0.0.1:1", storage_start_ms=20)
     assert await wait_for_storage(settings, attempt) == "connected"
+
+
+@pytest.mark.parametrize(("on_outage", "line_count"), [(None, 2), (lambda error: None, 11)])
+async def test_a_wait_for_redis_logs_its_beginning_reminders_and_its_end(on_outage, line_count, caplog, monkeypatch):
+    now_s = 0.0
+
+    async def attempt():
+        nonlocal now_s
+        now_s += 2
+        if now_s < (3_600 if on_outage else 20):
+            raise StorageError(ErrorCode.BROKER_NOT_AVAILABLE, "Redis is unreachable.")
+
+    monkeypatch.setattr("redbroker.engine.startup.RETRY_S", 0)
+    monkeypatch.setattr("redbroker.engine.startup.time", SimpleNamespace(monotonic=lambda: now_s))
+    caplog.set_level("INFO")
+    await wait_for_storage(Settings(storage_url="redis://127.0.0.1:1"), attempt, on_outage)
+    assert len(caplog.messages) == line_count
+    assert caplog.messages[0].endswith("Redis is unreachable.")
+    assert "has ended after" in caplog.messages[-1]
 
 
 def test_a_cluster_id_has_22_characters():

@@ -11,9 +11,11 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
+import sqlalchemy as sa
 from prometheus_client import REGISTRY, Gauge
 
 from redbroker import RedBroker, SettingsError
@@ -22,6 +24,7 @@ from redbroker.app.hosting.probes import routes, server, state
 from redbroker.settings.config import Settings, parse_host_and_port
 from tests.support.apps import host_of, instance_of
 from tests.support.failures import configured
+from tests.support.outbox_service import METADATA
 from tests.support.programs import run_program
 from tests.support.servers import Server, free_port, wait_until
 from tests.support.warm_python import WARM
@@ -81,7 +84,7 @@ class Service:
             return reply.status, reply.read().decode()
 
     def wait_for(self, name: str, live: int = 200) -> None:
-        expected = (200 if name == "ready" else 503, f"{name}\n"), live
+        expected = (200 if name in ("ready", "waiting") else 503, f"{name}\n"), live
         wait_until(lambda: (self.get("/readyz"), self.get("/livez")[0]) == expected, what=name)
 
 
@@ -106,6 +109,25 @@ def test_an_app_is_alive_while_it_waits_for_redis_and_while_it_drains() -> None:
             service.stop()
             service.wait_for("stopping")
             assert service.get("/healthz")[0] == 503
+
+
+def test_an_app_with_an_outbox_is_ready_while_it_waits_for_redis(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("redbroker.app.sending.late_start.GRACE_S", 0.05)
+    monkeypatch.setattr("redbroker.engine.startup.RETRY_S", 0.02)
+    engine = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    METADATA.create_all(engine)
+    with contextlib.closing(Server()) as redis:
+        service = Service(redis.url)
+        service.app.outbox(engine)
+        with service.running():
+            service.wait_for("waiting")
+            assert "refused" in json.loads(service.get("/healthz")[1])["waiting"]["reason"]
+            assert "redbroker_client_outbox_up 1.0" in service.get("/metrics")[1]
+            redis.start()
+            service.handle("wait")
+    engine.dispose()
 
 
 def test_an_app_is_stopping_also_if_the_signal_comes_before_it_was_seen_to_run(

@@ -16,9 +16,11 @@ from redbroker import DeliveryError, KafkaError, RedBroker
 from redbroker.app.sending import late_start
 from redbroker.engine import startup
 from redbroker.settings.config import SettingsError
+from tests.support.closing_proxy import ClosingProxy
 from tests.support.outbox_service import METADATA, column
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.support.worker_process import WorkerProcess
 
 
 @pytest.fixture(autouse=True)
@@ -247,3 +249,20 @@ async def test_only_records_outside_of_the_outbox_are_reported_as_missing(redis,
             await shop.orders.send("direct")
         assert "send 1 records to orders:0 has failed. They may be missing" in caplog.text
         await asyncio.to_thread(redis.start)
+
+
+@pytest.mark.parametrize("away", ["worker", "redis"])
+async def test_events_follow_through_a_worker(redis, engine, away) -> None:
+    redis.options = ("--appendonly", "yes", "--appendfsync", "always")
+    redis.start()
+    with WorkerProcess(redis.url) as worker, ClosingProxy(worker.wait_ready()) as proxy:
+        shop = Shop(f"kafka://127.0.0.1:{proxy.port}", engine)
+        if away == "worker":
+            proxy.stop()
+        else:
+            redis.kill()
+        async with shop.app:
+            assert shop.app.health()["waiting"]
+            shop.add("tea")
+            await asyncio.to_thread(proxy.start if away == "worker" else redis.start)
+            await until(lambda: shop.events == ["tea"])
