@@ -225,7 +225,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
             if isinstance(error, TryAgain):
                 will_retry = job.attempt < retry.attempts
             else:
-                will_retry = retry.again(job.attempt, failure)
+                will_retry = retry.again(job.attempt, failure) or job._expects_outage(failure)
             publish_state(signals.task_finished, "retrying" if will_retry else "failed")
             raise failure  # noqa: B904
         attempt["finished_at"] = now().isoformat()

@@ -466,6 +466,7 @@ class Instance:
                 sender=sender,
                 hooks=declared.hooks.job,
                 processes=self._processes,
+                create_database_probe=declared.create_database_probe,
             )
             factories.append(make_queue_runner)
         if declared.relay is not None:

@@ -99,13 +99,14 @@ class Attempt:
             if self._tasks:
                 self._tasks.cancel()
 
-    async def store_returned(self) -> None:
-        """Store that the job does not run any more, because the app stops and puts it back into the queue.
+    async def store_returned(self) -> bool:
+        """Store that the job does not run any more, and has lost no attempt. Return whether it was cancelled.
 
         A KafkaError is ignored. The job's status then remains "running" until its lock expires.
         """
         with contextlib.suppress(KafkaError):
-            await call_with_retries(lambda: self._note(lock_ms=NOT_RUNNING), RETURN_TIMEOUT_S)
+            return await call_with_retries(lambda: self._note(lock_ms=NOT_RUNNING), RETURN_TIMEOUT_S)
+        return False
 
     def report(self, progress: bytes) -> None:
         """Note the latest progress, which a background task stores soon. Any thread can call this."""

@@ -13,7 +13,7 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.app.calls.permit import START_PERMIT
+from redbroker.app.calls.permit import START_PERMIT, Permit
 from redbroker.app.calls.threads import HELD_BY_THREADS
 from redbroker.app.jobs.locked_partition import TOPIC_DELETED_CODES, LockedJob
 from redbroker.base.background import TaskSet
@@ -26,6 +26,7 @@ from redbroker.jobs.repeated import call_with_retries
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
     from redbroker.app.calls.supervisor import Supervisor
+    from redbroker.app.jobs.job_outages import JobOutages
     from redbroker.app.jobs.job_processor import JobProcessor
     from redbroker.app.jobs.limiter import Limiter
     from redbroker.app.jobs.options import QueueOptions
@@ -73,6 +74,7 @@ class JobExecutor:
         processor: JobProcessor,
         supervisor: Supervisor,
         limiter: Limiter | None,
+        outages: JobOutages,
     ) -> None:
         self._queue_name = queue.name
         self._drain_s = worker.drain_s
@@ -81,6 +83,9 @@ class JobExecutor:
         self._processor = processor
         self._supervisor = supervisor
         self._limiter = limiter
+        self._outages = outages
+        outages.limiter = limiter
+        outages.on_change = self._use_outage_change
         self._context = contextvars.copy_context()
         self._loop = asyncio.get_running_loop()
         self._return_timer: asyncio.TimerHandle | None = None
@@ -102,14 +107,21 @@ class JobExecutor:
     def start_waiting_jobs(self) -> None:
         """Start waiting jobs until `concurrency` of them run. Jobs whose lock was lost meanwhile are dropped.
 
+        Jobs that were held for an outage come first, and those of a function that waits for one are put back.
+
         If some still wait, set a timer that puts them back into the queue after `WAIT_S_MAX`, for other processes.
         """
         waiting = self.jobs.waiting
         running = self.jobs.running
         create_task = self._loop.create_task
         now_s = self._loop.time()
+        outages = self._outages
+        if outages.turns:
+            self._start_turns()
         while waiting and len(running) < self.concurrency:
             job = waiting.popleft()
+            if outages.closed and job.is_locked and not outages.admit(job, self._processor.find_function(job.record)):
+                continue
             if job.is_locked:
                 running.add(job)
                 job.since_s = now_s
@@ -117,15 +129,36 @@ class JobExecutor:
         if waiting and self._return_timer is None:
             self._return_timer = self._loop.call_later(WAIT_S_MAX, self._return_overdue_jobs)
 
-    async def _run_job(self, job: LockedJob) -> None:
-        """Process a job unless it was cancelled, and then start the next ones. An unexpected error stops the runner."""
-        permit = None
+    def _start_turns(self) -> None:
+        """Run held jobs again that have their turn, until `concurrency` jobs run."""
+        turns = self._outages.turns
+        while turns and len(self.jobs.running) < self.concurrency:
+            turn = turns.popleft()
+            job = turn.job
+            if not job.is_locked:
+                self._outages.drop(turn)
+                continue
+            self.jobs.running.add(job)
+            job.since_s = self._loop.time()
+            job.task = self._loop.create_task(self._run_job(job, turn.permit), context=self._context.copy())
+
+    def _use_outage_change(self) -> None:
+        """Start the held jobs that have their turn, and let the fetcher check whether it may lock more."""
+        self._start_turns()
+        self.has_room.set()
+
+    async def _run_job(self, job: LockedJob, permit: Permit | None = None) -> None:
+        """Process a job unless it was cancelled, and then start the next ones. An unexpected error stops the runner.
+
+        A job that was held for an outage brings its `permit`.
+        """
         process = self._processor.process
         try:
             if self._limiter is not None:
                 await job.confirm_lock()  # a job that is another's by now must not use up a rate
-                permit = await self._limiter.take_permit(job)
+                permit = permit or await self._limiter.take_permit(job)
                 if permit is None:
+                    self._outages.note_no_permit(self._processor.find_function(job.record))
                     return
                 HELD_BY_THREADS.set(permit)
                 START_PERMIT.set(permit)
@@ -149,7 +182,9 @@ class JobExecutor:
             jobs = self.jobs
             jobs.running.discard(job)
             self.ended_count += 1
-            if jobs.waiting:
+            if job in self._outages.held:
+                self._outages.note_ended(job)
+            if jobs.waiting or self._outages.turns:
                 self.start_waiting_jobs()
             if len(jobs.running) + len(jobs.waiting) <= self.refill_threshold:
                 self.has_room.set()
@@ -184,9 +219,10 @@ class JobExecutor:
             self._return_timer = self._loop.call_later(WAIT_S_MAX, self._return_overdue_jobs)
 
     def return_waiting_jobs(self) -> None:
-        """Return all jobs that have not started to the queue, because the app stops."""
+        """Return all jobs that do not run to the queue, because the app stops."""
         if self._return_timer is not None:
             self._return_timer.cancel()
+        self._outages.return_all()
         while self.jobs.waiting:
             self.jobs.waiting.pop().finish("return")
 

@@ -26,6 +26,7 @@ from redbroker.engine.shares.reader import Delivery, ShareRules
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.executor import JobExecutor
+    from redbroker.app.jobs.job_outages import JobOutages
     from redbroker.app.jobs.job_processor import JobProcessor
     from redbroker.app.jobs.limiter import Limiter
     from redbroker.app.jobs.locked_partition import LockedJob
@@ -98,6 +99,7 @@ class JobFetcher:
         reporter: Reporter,
         on_dead: OnDead,
         limiter: Limiter | None,
+        outages: JobOutages,
     ) -> None:
         self._queue = queue
         self._store = store
@@ -109,6 +111,7 @@ class JobFetcher:
         self._processor = processor
         self._reporter = reporter
         self._limiter = limiter
+        self._outages = outages
         self._parked_count = 0  # how many jobs of the last read were parked at once
         self._now_s = asyncio.get_running_loop().time
         self._rules = ShareRules(locks.limits, committed=True)
@@ -162,7 +165,7 @@ class JobFetcher:
             # Read again when half of the prefetch is used up, or without prefetch, when one slot is free.
             executor.refill_threshold = capacity - max(1, prefetch.size // 2)
             held_count = len(executor.jobs.running) + len(executor.jobs.waiting)
-            max_jobs = capacity - held_count
+            max_jobs = self._outages.count_lockable(capacity - held_count)
             if self._limiter is not None:
                 max_jobs = self._limiter.count_lockable(max_jobs)
             self._has_room = held_count <= executor.refill_threshold and max_jobs > 0 and not self._holds_suspect_job()
@@ -204,9 +207,11 @@ class JobFetcher:
     def _holds_suspect_job(self) -> bool:
         """Return whether this process has an unfinished job that may kill it. Meanwhile, it locks no other jobs.
 
-        A job is suspect if its previous lock expired, as when its process dies, and this attempt can be its last.
+        A job is suspect if its previous lock expired, as when its process dies, and this attempt can be its last. One
+        that is held for an outage has run without harm.
         """
-        return self._suspect_job is not None and self._suspect_job.is_locked
+        job = self._suspect_job
+        return job is not None and job.is_locked and job not in self._outages.held
 
     async def _wait_for_room(self) -> None:
         """Wait until jobs have finished, or a limit has room. Meanwhile, count the waiting jobs for `health`."""
@@ -233,12 +238,12 @@ class JobFetcher:
         self._parked_count = 0
         locked_count = 0
         errors = list[KafkaError]()
-        # Jobs whose function this process does not know are put back, and wait for another version of the app. They
-        # must not block other jobs. So the limit of jobs in flight is raised, and `_prepare_read` prefers new jobs.
-        unknown_count = self._processor.unknown_job_count
-        self._set_in_flight_max(self._locks.limits.in_flight_max + unknown_count)
+        # Jobs that wait for another version of the app, or for the end of an outage, are put back. They must not
+        # block other jobs. So the limit of jobs in flight is raised, and `_prepare_read` prefers new jobs.
+        put_back_count = self._processor.unknown_job_count + self._outages.count_put_back()
+        self._set_in_flight_max(self._locks.limits.in_flight_max + put_back_count)
         for level in self._priority_order.choose_order():
-            partitions = self._prepare_read(level, puts_jobs_back=unknown_count > 0 or is_parking)
+            partitions = self._prepare_read(level, puts_jobs_back=put_back_count > 0 or is_parking)
             read_began_s = self._clock.now_s()
             deliveries = await self.reader.read(partitions, max_records=max_jobs - locked_count, max_bytes=READ_BYTES)
             self._note_read_errors(partitions, deliveries)
@@ -285,7 +290,7 @@ class JobFetcher:
 
         A read fills up from its first partition, so the list is rotated from one read to the next.
 
-        `puts_jobs_back` says that this process parks jobs, or does not know their function. Very many of these can be
+        `puts_jobs_back` says that this process parks jobs, or returns them with a delay. Very many of these can be
         due again, so every second read then prefers new jobs. The list rotates only every second read in that case, so
         that each partition comes first in both kinds of read.
         """

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from asyncio import CancelledError
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
 from typing import Any, Protocol
 
@@ -27,10 +27,14 @@ class StoredAttempt(Protocol):
     def report(self, progress: bytes) -> None: ...
 
 
+def _never(error: Exception) -> bool:
+    return False
+
+
 class Job:
     """One attempt at one job. A job's function gets it if it has a parameter of this type.
 
-    attempt    1 the first time. An attempt also counts if its process died
+    attempt    1 the first time. An attempt also counts if its process died, but not if an outage has ended it
     function   the name of the job's function; empty in a queue with `@queue.worker`
     record     the record in the queue's topic. Its key and value are bytes
 
@@ -39,7 +43,7 @@ class Job:
             print(job.id, job.attempt, job.key, job.sent_at)
     """
 
-    __slots__ = ("attempt", "followed", "function", "record")
+    __slots__ = ("_expects_outage", "attempt", "followed", "function", "record")
 
     def __init__(self, record: ConsumerRecord, attempt: int, function: str = "") -> None:
         self.record = record
@@ -47,6 +51,7 @@ class Job:
         self.function = function
         self.followed: StoredAttempt | None = None
         """Stores the progress of this attempt, and knows whether it was cancelled. None without `result=`."""
+        self._expects_outage: Callable[[Exception], bool] = _never  # whether an error would use no attempt
 
     @property
     def _topic(self) -> str:

@@ -3,6 +3,7 @@
     returns ──► its result is stored, if the sender wants it ──► accepted
     raises  ──► attempts left: released, and locked again after the backoff of `Retry`
              └── none, or it cannot be decoded: stored in the dead-letter topic, then accepted
+    raises because of an outage ──► held, and run again later in the same attempt: see `job_outages.py`
     is cancelled ──► accepted
     calls what this process does not know ──► returned, for a process with another version of the app
 
@@ -20,6 +21,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.app.calls.handler import Handler
+from redbroker.app.calls.outage_rule import EARLY_CALL, Call
 from redbroker.app.calls.processes.template import TemplateError
 from redbroker.app.jobs.attempt import Attempt, CanStop, RunningAttempts
 from redbroker.app.jobs.job import Job, TryAgain
@@ -43,6 +45,7 @@ from redbroker.jobs.store import ResultDroppedError
 
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
+    from redbroker.app.jobs.job_outages import JobOutages
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.own_process import OwnProcesses
@@ -108,6 +111,7 @@ class JobProcessor:
         chain: Chain,
         processes: OwnProcesses,
         reporter: Reporter,
+        outages: JobOutages,
     ) -> None:
         self._queue = queue
         self._sender = sender
@@ -116,6 +120,7 @@ class JobProcessor:
         self._counts = chain.counts
         self._tracebacks = chain.tracebacks
         self._reporter = reporter
+        self._outages = outages
         self._now_s = sender.clock.now_s
         self._callees = dict[str, Callee]()
         for name, target in worker.targets.items():
@@ -176,6 +181,8 @@ class JobProcessor:
     async def process(self, job: LockedJob, span: Any, start_by_s: float = math.inf) -> None:
         """Decode a job, call its function, and finish the job: as succeeded, for a retry, or as a dead letter.
 
+        If an outage has caused a failure, the job stays locked instead, and is among the `held` ones of `JobOutages`.
+
         This does not wait for the job's acknowledgement, which is sent in the background. `span` is the tracing span of
         the attempt, or None. Raises KafkaError if the dead letter or the state cannot be stored, and TemplateError if
         no child process can be started for `own_process=True`.
@@ -211,12 +218,15 @@ class JobProcessor:
         if handler.needs_context:
             context = Job(record, job.attempt, callee.name)
             context.followed = attempt
+            context._expects_outage = functools.partial(self._outages.expects_outage, job, callee.retry)
         began_s = self._now_s()
         if began_s >= start_by_s:
             if attempt is not None:
                 await attempt.store_returned()
             job.finish("return")
             return
+        call = self._outages.outages.begin_call(callee.name)
+        earlier_skip_count = self._counts.inbox_skipped
         try:
             if attempt is None:
                 await handler.run(value, context)
@@ -231,13 +241,19 @@ class JobProcessor:
             job.finish("return")  # the function has not begun, so the job goes back without losing an attempt
             raise
         except Exception as error:
-            callee.stats.add(self._now_s() - began_s, failed=True)
+            duration_s = self._now_s() - began_s
             if callee.signature is not None:
                 callee.signature.add_advice(error)
             record_error(span, error)
+            if await self._hold_for_outage(job, attempt, callee, call, error):
+                return
+            callee.stats.add(duration_s, failed=True)
             await self._handle_failure(job, attempt, callee.retry, error)
             return
         callee.stats.add(self._now_s() - began_s)
+        # A call that an inbox has skipped does not show that an outage is over.
+        if call is not EARLY_CALL and self._counts.inbox_skipped == earlier_skip_count:
+            self._outages.outages.note_success(callee.name, call, job)
         if job.attempt > 1:
             self._reporter.note_error(job, NO_ERROR)  # delete the error of the previous attempt
         if attempt is not None:
@@ -247,6 +263,15 @@ class JobProcessor:
             await self._store_result(attempt, record, encoded_result)
         self._counts.handled += 1
         job.finish()
+
+    async def _hold_for_outage(
+        self, job: LockedJob, attempt: Attempt | None, callee: Callee, call: Call, error: Exception
+    ) -> bool:
+        """Return True if a job that has failed waits for the end of an outage, and so uses no attempt."""
+        if not await self._outages.excuses(job, callee.name, call, error, callee.retry):
+            return False
+        is_cancelled = attempt is not None and await attempt.store_returned()
+        return not is_cancelled
 
     def _create_attempt(self, job: LockedJob) -> Attempt:
         """Return the object that stores the state of a job with `result=`, for as long as this process has its lock."""

@@ -164,6 +164,23 @@ class Limiter:
             return Permit(lambda: None, self._clock)
         return await self._ask(job, name, self._requests)
 
+    async def wait_for_permit(self, job: LockedJob) -> Permit | None:
+        """Wait for a permit for a job that stays locked meanwhile. Return None if it needs none."""
+        name = self._find_limit_name(job)
+        return None if name is None else await self._take_again(job, name)
+
+    def has_room_for(self, job: LockedJob) -> bool:
+        """Return whether the limits would let a job start, as far as this process knows."""
+        name = self._find_limit_name(job)
+        return name is None or self._has_room(name)
+
+    def count_refused_renewals(self) -> int:
+        """Return how many locked jobs wait for a permit while their limits have no room."""
+        return sum(not request.permit.done() and not self._has_room(request.name) for request in self._renewals)
+
+    def _has_room(self, name: str) -> bool:
+        return self.has_queue_room and self._rooms[name].jobs > 0
+
     async def _take_again(self, job: LockedJob, name: str) -> Permit:
         """Wait for a new permit for a job whose permit is spent. It comes before the other jobs of this process."""
         permit = await self._ask(job, name, self._renewals)

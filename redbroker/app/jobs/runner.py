@@ -5,7 +5,7 @@
         └─────────────────────────── room for more jobs ◄─────────────────────────┘
 
 Meanwhile, `JobLocks` renews the locks of the waiting and running jobs. If the queue has limits, `Limiter` decides
-which jobs may start.
+which jobs may start. `JobOutages` holds jobs back while something that they need is away.
 """
 
 from __future__ import annotations
@@ -15,16 +15,18 @@ import contextlib
 import functools
 import logging
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.labels import build_own_label, format_function_names
+from redbroker.app.calls.outage_reporter import OutageReporter
 from redbroker.app.calls.runner import Runner
 from redbroker.app.jobs.dead_jobs import DeadJobs
 from redbroker.app.jobs.executor import HeldJobs, JobExecutor
 from redbroker.app.jobs.fetcher import JobFetcher
 from redbroker.app.jobs.finished_jobs import FinishedJobs
+from redbroker.app.jobs.job_outages import JobOutages
 from redbroker.app.jobs.job_processor import JobProcessor
 from redbroker.app.jobs.limiter import Limiter
 from redbroker.app.jobs.locks import JobLocks
@@ -39,11 +41,13 @@ from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.progress import DueStep, RerunCause
 from redbroker.base.timeouts import timeout
+from redbroker.engine.groups.outage_reports import ReportedOutage
 from redbroker.engine.interface import require_redis
 from redbroker.engine.shares.limits import WHOLE_QUEUE
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
+    from redbroker.app.calls.outages import DatabaseProbe
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.own_process import OwnProcesses
     from redbroker.app.jobs.worker import Worker
@@ -72,6 +76,7 @@ class QueueRunner(Runner):
         sender: Sender,
         hooks: Sequence[Hook],
         processes: OwnProcesses,
+        create_database_probe: Callable[[], DatabaseProbe | None],
     ) -> None:
         super().__init__()
         engine = instance.connection.engine
@@ -113,9 +118,33 @@ class QueueRunner(Runner):
             running=self._jobs.running,
             is_busy=self._jobs.has_any,
         )
-        processor = JobProcessor(
-            queue, worker, sender, store, chain=self._chain, processes=processes, reporter=self.reporter
+        if store.has_only_kafka_apis and any(target.retry.outage_on for target in worker.targets.values()):
+            log.warning("Queue %s: outage_on has no effect, because Apache Kafka counts each delivery.", queue.name)
+        self._job_outages = JobOutages(
+            self.name,
+            clock,
+            create_database_probe(),
+            functions=worker.targets,
+            has_untried=self._has_waiting_job,
+            can_hold=not store.has_only_kafka_apis,
         )
+        self.outages = self._job_outages.outages
+        self._shown_names = {name: name or function_names for name in worker.targets}
+        self._outage_reporter = OutageReporter(
+            engine, queue.name, get_member_id=lambda: member_id, list_outages=self._list_outages
+        )
+        self.outages.on_change = self._outage_reporter.wake
+        processor = JobProcessor(
+            queue,
+            worker,
+            sender,
+            store,
+            chain=self._chain,
+            processes=processes,
+            reporter=self.reporter,
+            outages=self._job_outages,
+        )
+        self._find_function = processor.find_function
         self._limiter = None
         self._limit_reporter = None
         if limits := worker.collect_limits(queue.limit):
@@ -146,6 +175,7 @@ class QueueRunner(Runner):
             processor=processor,
             supervisor=self._supervisor,
             limiter=self._limiter,
+            outages=self._job_outages,
         )
         self._locks = JobLocks(
             queue,
@@ -172,6 +202,7 @@ class QueueRunner(Runner):
             reporter=self.reporter,
             on_dead=self._dead_jobs.start_burying,
             limiter=self._limiter,
+            outages=self._job_outages,
         )
         self._schedulers: list[Scheduler] = []
         if not store.has_only_kafka_apis:  # Apache Kafka has no schedules
@@ -204,7 +235,7 @@ class QueueRunner(Runner):
             "queue": self.queue.name,
             "state": "running" if self._membership.has_joined or self.first_job else "joining",
             "partitions": len(self._membership.partitions),
-            "waiting": len(jobs.waiting) + reader.unread,
+            "waiting": len(jobs.waiting) + self._job_outages.count_waiting() + reader.unread,
             "oldest_waiting_s": oldest_waiting_s,
             "running": len(jobs.running),
             "oldest_running_s": round(self._executor.longest_running_s, 3),
@@ -215,7 +246,23 @@ class QueueRunner(Runner):
             "dead": counts.dead,
             "results_dropped": counts.results_dropped,
             "functions": self.reporter.describe_functions(),
+            "outage": self.outages.health(),
+            "outages": self.outages.count,
         }
+
+    def _list_outages(self) -> list[ReportedOutage]:
+        """Return the outage of each function that waits for one, for operators."""
+        return [
+            ReportedOutage(self._shown_names[function], outage["since_ms"], outage["reason"])
+            for function, outage in self._job_outages.list_outages().items()
+        ]
+
+    def _has_waiting_job(self, function: str) -> bool:
+        """Return whether a job of a function can start next, as far as known here."""
+        is_only_function = len(self._shown_names) == 1
+        if is_only_function and self._fetcher.reader.unread:
+            return True
+        return any(self._find_function(job.record) == function for job in self._jobs.waiting)
 
     def list_due_steps(self) -> list[DueStep]:
         """Return the heartbeats, reads, acknowledgements and scheduled sends that should succeed now."""
@@ -247,7 +294,7 @@ class QueueRunner(Runner):
         self._fetch_task = start(self._fetcher.run(is_stopping=lambda: self.is_stopping))
         renew_task = start(self._locks.renew_regularly())
         # `_drain` cancels these tasks first. Renewals and reports continue until the last job has ended.
-        background_work = [self._membership.run(), self._finished_jobs.run()]
+        background_work = [self._membership.run(), self._finished_jobs.run(), self._outage_reporter.run()]
         background_work += [scheduler.run() for scheduler in self._schedulers]
         if self._removed_limits is not None:
             background_work.append(self._removed_limits.run())
@@ -295,7 +342,7 @@ class QueueRunner(Runner):
         if known_topics != set(self.queue.topics):
             return ALREADY_DUE
         engine = require_redis(self._engine)
-        if engine.shares.is_paused(self.queue.name):
+        if engine.shares.is_paused(self.queue.name) or not self._job_outages.count_lockable(1):
             return None
         due_times_ms = list[int]()
         if self._limiter is not None:
@@ -328,6 +375,8 @@ class QueueRunner(Runner):
             return False
         if len(self._jobs.running) >= self._executor.concurrency:
             return True
+        if not self._job_outages.is_resting():
+            return False
         due_ms = await self.find_next_due_ms()
         if self._limiter is not None and (self._limiter.has_requests or self._fetcher.is_reading):
             return False
@@ -342,7 +391,16 @@ class QueueRunner(Runner):
         if self._jobs.running or self._executor.ended_count != ended_before:
             return False
         is_storing_dead_letters = len(self._dead_jobs) > 0
-        return not is_storing_dead_letters and not self._finished_jobs.is_deleting and self._locks.is_idle
+        if is_storing_dead_letters or self._finished_jobs.is_deleting:
+            return False
+        return self._locks.is_idle or self._has_only_held_jobs()
+
+    def _has_only_held_jobs(self) -> bool:
+        """Return whether jobs wait for an outage, no others are locked, and all acknowledgements are stored."""
+        partitions = self._locks.partitions
+        locked_count = sum(len(partition.jobs) for partition in partitions)
+        is_acknowledging = any(partition.list_due_steps() for partition in partitions)
+        return 0 < locked_count == len(self._job_outages.held) and not is_acknowledging
 
     # --- stopping ------------------------------------------------------------------------------------------------
 
@@ -358,6 +416,7 @@ class QueueRunner(Runner):
         await cancel_and_wait(self._fetch_task)
         await self._finish_jobs()
         await self._supervisor.stop()
+        await self.outages.close()
         await self._dead_jobs.close()
         await self._fetcher.reader.close()
         self._chain.close()
