@@ -50,7 +50,7 @@ def confirm_and_resend(
     _print_findings(plan)
     details = {"group": group, "types": [asdict(counts) for counts in plan.counts.values()]}
     if not plan.sendable_count and not dry_run:
-        sentence = f"nothing to send: the group {group} has no such skipped events left"
+        sentence = f"nothing to send to the group {group}"
         print_result(output, escape_controls(sentence), {**details, "sent": 0, "still_skipped": None})
         return
     sendable_counts = Counter[str]()

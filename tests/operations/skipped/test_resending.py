@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import logging
 import random
 import re
 import shlex
+import signal
+import subprocess
+import sys
 from collections import Counter
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
@@ -16,11 +20,12 @@ from typing import Any, Literal
 import pytest
 from anyio.from_thread import start_blocking_portal
 
-from redbroker import RedBroker
+from redbroker import Avro, JsonSchema, RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.cli import resend_skipped
 from redbroker.client.producer.producer import Producer
 from tests.support.console import running_console
+from tests.support.schemas import http_registry, record
 from tests.support.servers import wait_until
 from tests.support.teams import Commands, Teams, running_teams
 
@@ -245,6 +250,19 @@ def test_a_team_repairs_its_group_in_the_topic_of_another_team(teams: Teams) -> 
     assert (shop.calls, shop.count_skipped()) == ([1, 0, 2], {})
 
 
+def test_skipped_events_go_along_with_a_former_name(teams: Teams) -> None:
+    shop = Shop(teams, "former", "old")
+    shop.send("fee", "tip", "fee", "tip")
+    shop.deploy(["added"])
+    with shop.run(["added", "fee"]):
+        shop.resend("--type=fee")
+    shop.resend("--type=tip")  # these copies wait under the old name
+    shop.group = "new"
+    with shop.run(["added", "fee", "tip"], formerly="old"):
+        shop.resend()
+    assert (shop.calls, shop.count_skipped()) == ([0, 2, 1, 3], {})
+
+
 def test_a_seek_back_counts_nothing_twice_and_doubles_nothing(teams: Teams) -> None:
     shop = Shop(teams, "sought")
     shop.send("fee", "fee", "fee", "fee")
@@ -293,7 +311,92 @@ def test_an_own_deserializer_and_then_a_batch_handler(teams: Teams) -> None:
     assert (shop.calls, shop.count_skipped()) == ([2, 4, 0, 1, 3], {})
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 6))])
+@pytest.mark.parametrize("form", ["avro", "json"])
+def test_the_type_is_found_with_a_schema(teams: Teams, monkeypatch: pytest.MonkeyPatch, form: str) -> None:
+    shop = Shop(teams, f"schema-{form}")
+    schema: Any = JsonSchema({"type": "object"})
+    if form == "avro":
+        schema = Avro([record(name, id="long", type="string") for name in ("Added", "Fee")])
+    with http_registry() as registry:
+
+        def build_app(*handled: Any) -> tuple[RedBroker, Any]:
+            app = RedBroker(teams.storage.url, schema_registry_url=registry.url)
+            topic = app.topic(shop.topic, key=str, value=Added | Fee, value_schema=schema)
+            group = topic.group(shop.group)
+            for member in handled:
+                group.on(member)(lambda event: shop.calls.append(event.id))
+            return app, topic
+
+        async def send() -> None:
+            app, topic = build_app()
+            async with app:
+                for event in (Fee(0), Added(1), Fee(2)):
+                    await topic.send(event, key=f"{shop.topic}-{event.id}")
+
+        asyncio.run(send())
+        with shop.run_app(build_app(Added)[0]):
+            [type_name] = shop.count_skipped()
+        if form == "avro":
+            assert shop.trace(1)["state"] == "unknown"
+            assert "schema_registry_url" in teams.redis.error("group resend-skipped --type=Fee --yes", shop.group)
+            monkeypatch.setenv("REDBROKER_SCHEMA_REGISTRY_URL", registry.url)
+        assert [shop.trace(number)["state"] for number in range(3)] == ["skipped", "done", "skipped"]
+        with shop.run_app(build_app(Added, Fee)[0]):
+            shop.resend(f"--type={type_name}")
+    assert shop.calls == [1, 0, 2]
+
+
+def test_a_cluster_with_short_metadata_still_gets_the_commits(teams: Teams) -> None:
+    shop = Shop(teams, "short")
+    shop.send(*(f"type-{number}" for number in range(100)))
+    teams.redis.out("config --set offset.metadata.max.bytes=2048")
+    try:
+        shop.deploy(["added"], dlq="short.dlq")
+    finally:
+        teams.redis.out("config --unset offset.metadata.max.bytes")
+    counts = shop.count_skipped()
+    assert sum(counts.values()) == 100
+    assert 20 < len(counts) < 40
+
+
+KILLED_SERVICE = """
+import os, signal, sys, time
+from dataclasses import dataclass
+from typing import Literal
+from redbroker import RedBroker
+
+@dataclass
+class Added:
+    id: int
+    type: Literal["added"] = "added"
+
+app = RedBroker(sys.argv[1])
+
+@app.topic("killed", value=Added).group("killed-billing", session_timeout_ms=6_000).on(Added)
+def handle(event):
+    if event.id == 2:
+        time.sleep(2)  # the first two events are committed meanwhile
+    if event.id == 5:
+        os.kill(os.getpid(), signal.SIGKILL)
+
+app.run()
+"""
+
+
+@pytest.mark.long
+def test_a_kill_counts_nothing_twice(teams: Teams) -> None:
+    shop = Shop(teams, "killed")
+    shop.send("fee", "fee", "added", "fee", "fee", "added", "fee")
+    service = subprocess.run([sys.executable, "-c", KILLED_SERVICE, teams.storage.url], timeout=60, check=False)
+    assert service.returncode == -signal.SIGKILL
+    [partition] = teams.redis.json("group describe", shop.group)["partitions"]
+    assert shop.count_skipped() == {"fee": shop.types[: partition["committed"]].count("fee")}
+    shop.deploy(["added"])
+    assert shop.count_skipped() == {"fee": 5}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(6))
 def test_each_event_is_handled_once_whatever_is_deployed_and_resent(
     teams: Teams, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:
