@@ -107,7 +107,9 @@ async def plan_resend(cluster: Cluster, group: str, types: Collection[str], topi
             if topic_name not in routes:
                 routes[topic_name] = await _require_route(cluster, group, topic_name)
             plan.partitions.append(PartitionPlan(routes[topic_name], partition, selected_ranges))
-    plan.notes += [route.note for route in routes.values() if route.note]
+    for route in routes.values():
+        if route.note:  # after `_require_route`, it can only say that the group has no members
+            plan.notes.append(f"No process of the group reads {route.source} now. The events wait until one starts.")
     for row in rows:
         if overflow := parse_ledger(row["ledger"]).overflow:
             plan.notes.append(
