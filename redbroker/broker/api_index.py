@@ -89,4 +89,5 @@ INDEX: Mapping[int, Entry] = {
     21066: Entry("wait_for_result", 0, 0),
     21067: Entry("store_activity", 0, 0),
     21068: Entry("check_presence", 0, 0),
+    21069: Entry("continue_group", 0, 0),
 }

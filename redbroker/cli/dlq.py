@@ -15,6 +15,7 @@ import typer
 
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.moments import format_time
+from redbroker.admin.renames import load_visible_renames
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import escape_controls, report_error, to_string_or_base64
 from redbroker.base.text_files import to_utf8
@@ -123,22 +124,24 @@ async def _load_newest(cluster: Cluster, topic_name: str, count: int) -> list[di
     topic = await find_topic(cluster, topic_name)
     marks = await load_marks(cluster, topic)
     span = await resolve_newest_span(cluster, topic, count)  # `count` of each partition
+    renames = await load_visible_renames(cluster)
     rows = []
     async for dead_letter in read_dead_letters(cluster, topic, span):
         state = marks[dead_letter.partition].get_state(dead_letter.record.offset)
-        rows.append(_summarize(dead_letter) | {"resent": state == "resent", "dismissed": state == "dismissed"})
+        summary = _summarize(dead_letter, dead_letter.find_group(renames))
+        rows.append(summary | {"resent": state == "resent", "dismissed": state == "dismissed"})
     rows.sort(key=lambda row: int(row["timestamp"]))
     return rows[-count:]
 
 
-def _summarize(dead_letter: DeadLetter) -> dict[str, Any]:
+def _summarize(dead_letter: DeadLetter, group: str) -> dict[str, Any]:
     """Return the JSON fields that `list` and `show` share. `topic` is the topic that the record came from."""
     return {
         "partition": dead_letter.partition,
         "offset": dead_letter.record.offset,
         "timestamp": dead_letter.record.timestamp,
         "topic": dead_letter.history.topic,
-        "group": dead_letter.get_failure_header("group"),
+        "group": group,
         "attempts": dead_letter.history.attempts,
         "cause": dead_letter.get_failure_header("cause"),
     }
@@ -167,7 +170,7 @@ def show_dead_letter(
 
     from redbroker.operations.dead_letters.letters import read_dead_letters, resolve_newest_span, resolve_span
 
-    async def load_dead_letter(cluster: Cluster) -> DeadLetter:
+    async def load_dead_letter(cluster: Cluster) -> tuple[DeadLetter, str]:
         topic = await find_topic(cluster, name)
         if chosen_positions:
             span = await resolve_span(cluster, topic, chosen_positions)
@@ -180,12 +183,12 @@ def show_dead_letter(
         dead_letter = max(candidates, key=lambda dead_letter: dead_letter.record.timestamp)
         if problem := await schemas.load([dead_letter.record]):
             warn_of_registry(problem)
-        return dead_letter
+        return dead_letter, dead_letter.find_group(await load_visible_renames(cluster))
 
-    dead_letter = run_with_cluster(settings, load_dead_letter)
+    dead_letter, group = run_with_cluster(settings, load_dead_letter)
     if output is Format.TEXT:
         screen = make_console()
-        for line in _format_page(dead_letter, schemas.decode_record(dead_letter.record)):
+        for line in _format_page(dead_letter, group, schemas.decode_record(dead_letter.record)):
             screen.print(line)
         return
     content = {
@@ -196,7 +199,7 @@ def show_dead_letter(
     headers = [[name, to_string_or_base64(value)] for name, value in dead_letter.headers]
     print_json(
         {
-            **_summarize(dead_letter),
+            **_summarize(dead_letter, group),
             "traceback": dead_letter.get_failure_header("traceback"),
             **content,
             "headers": headers,
@@ -204,11 +207,10 @@ def show_dead_letter(
     )
 
 
-def _format_page(dead_letter: DeadLetter, record: Record) -> Iterator[str]:
+def _format_page(dead_letter: DeadLetter, group: str, record: Record) -> Iterator[str]:
     """Yield the lines that show a dead letter to people. `record` is its record, decoded if it has a schema."""
     history = dead_letter.history
     yield f"cause      {dead_letter.get_failure_header('cause')}"
-    group = dead_letter.get_failure_header("group")
     yield f"failed     {format_time(record.timestamp)}, attempt {history.attempts} of group {group}"
     origin = format_record_position(history.topic, history.partition, history.offset)
     yield f"came from  {origin}, {format_time(history.timestamp_ms)}"

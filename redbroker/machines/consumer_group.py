@@ -21,7 +21,7 @@ INVALID_REGULAR_EXPRESSION, and GROUP_ID_NOT_FOUND if a classic group cannot be 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -110,9 +110,14 @@ Event = ConsumerHeartbeat | Reserve | Refresh | Expire | Tick
 
 @dataclass(frozen=True, slots=True)
 class ConsumerGroup(AssignedGroup):
-    """A consumer group. `assignor` has computed the target."""
+    """A consumer group. `assignor` has computed the target.
+
+    `handlers` has the service and the handler of the last subscription that has joined for each topic. It outlives the
+    members, so that a service can find the group that it had before its name was changed.
+    """
 
     assignor: str = DEFAULT_ASSIGNOR
+    handlers: Mapping[str, tuple[str, str]] = field(default_factory=dict)
 
     @property
     def type(self) -> str:
@@ -177,15 +182,21 @@ class ConsumerGroup(AssignedGroup):
 
     def to_json(self) -> dict[str, Any]:
         """Return the value to store."""
-        return {"type": self.type, "assignor": self.assignor} | self.common_fields_to_json()
+        value = {"type": self.type, "assignor": self.assignor} | self.common_fields_to_json()
+        if self.handlers:
+            value["handlers"] = {topic: list(names) for topic, names in self.handlers.items()}
+        return value
 
 
 def from_json(value: Mapping[str, Any]) -> ConsumerGroup:
     """Build a consumer group from its stored value, also one of an older or newer version."""
-    return ConsumerGroup(assignor=value["assignor"], **read_common_fields(value, FIELDS))
+    handlers = {topic: (service, handler) for topic, (service, handler, *_) in value.get("handlers", {}).items()}
+    return ConsumerGroup(assignor=value["assignor"], handlers=handlers, **read_common_fields(value, FIELDS))
 
 
-FIELDS = ConsumerGroup().to_json().keys()
+FIELDS = ConsumerGroup().to_json().keys() | {"handlers"}
+HANDLERS_MAX = 100
+"""A group remembers the handlers of so many topics."""
 
 
 # --- events ------------------------------------------------------------------------------------------------------
@@ -210,7 +221,7 @@ def apply_event(group: Any, event: Event, now_ms: int, settings: Settings, conte
     try:
         match event:
             case ConsumerHeartbeat(member_epoch=epoch) if epoch == JOIN:
-                return join(configured_group, event, now_ms, settings, context)
+                return join(remember_handler(configured_group, event), event, now_ms, settings, context)
             case ConsumerHeartbeat(member_epoch=epoch) if epoch < 0:  # LEAVE or LEAVE_STATIC
                 return leave(configured_group, event)
             case ConsumerHeartbeat():
@@ -254,6 +265,14 @@ def join(
         )
     group, member = replace_static(group, static_member, event.member_id)
     return apply_heartbeat(group, member, event, now_ms, context)
+
+
+def remember_handler(group: ConsumerGroup, event: ConsumerHeartbeat) -> ConsumerGroup:
+    """Return the group with the handler of a joining subscription, which has a label, a topic and a retry pattern."""
+    if event.label is None or not event.pattern or event.topics is None or len(event.topics) != 1:
+        return group
+    handlers = {**group.handlers, event.topics[0]: (event.label.service, event.label.handler)}
+    return group if len(handlers) > HANDLERS_MAX else replace(group, handlers=handlers)
 
 
 def replace_static(group: ConsumerGroup, old_member: Member, new_id: str) -> tuple[ConsumerGroup, Member]:

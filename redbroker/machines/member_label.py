@@ -1,6 +1,6 @@
 """The label with which a member of the SDK says which service, process and handler it is.
 
-A member sends it once, when it joins, and the group stores it. It is only shown: no rule depends on it. It is not the
+A member sends it once, when it joins, and the group stores it. No assignment depends on it. It is not the
 client id, which selects quotas, and not the member id, which has at most 36 characters in a share group.
 """
 

@@ -53,6 +53,8 @@ GROUP_IS_APPLICATION: Report[bool] = Report("group.is_application")
 GROUP_HIDDEN_RETRIES: Report[dict[str, int]] = Report("group.hidden_retries")
 """The number of waiting records in each retry topic that the reader may not read. It needs the option `topic`."""
 GROUP_LAG: Report[list[LagRow] | None] = Report("group.lag")
+GROUP_NAMESAKES: Report[list[str]] = Report("group.namesakes")
+"""The other groups of one handler. It needs the options `topic`, `service` and `handler`."""
 GROUP_OFFSETS: Report[GroupOffsets | None] = Report("group.offsets")
 GROUP_REQUIRE_EMPTY: Report[None] = Report("group.require_empty")
 """Only a check: loading it raises NON_EMPTY_GROUP if the group has members."""
@@ -61,6 +63,8 @@ GROUP_RERUN_TOPICS: Report[RerunTopics] = Report("group.rerun_topics")
 GROUP_SKIPPED: Report[list[LedgerRow]] = Report("group.skipped")
 """The events for whose types the group had no handler."""
 GROUP_SNAPSHOT: Report[GroupSnapshot | None] = Report("group.snapshot")
+GROUP_STREAM_TOPICS: Report[list[str]] = Report("group.stream_topics")
+"""The topics that a running stream application with this name reads."""
 ALL_GROUPS_LAG: Report[list[LagRow]] = Report("groups.lag")
 ALL_GROUPS_PROGRESS: Report[Progress] = Report("groups.progress")
 """How far the groups have come with the records in the option `records`."""

@@ -78,6 +78,10 @@ class Declarations:
                     f"The groups {other.group!r} and {group!r} would both continue the work of {min(shared_names)!r} in"
                     f" {topic.name}. Fix: remove formerly from one that is meant as a new group."
                 )
+        for other in self.subscriptions:
+            if other.topic == topic:
+                other.other_groups.append(group)
+                subscription.other_groups.append(other.group)
         self.subscriptions.append(subscription)
 
     def check_not_running(self, addition: str, fix: str) -> None:

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+import logging
 from collections.abc import AsyncIterator, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.handlers.new_group import log_if_group_is_new
+from redbroker.admin.reports import ReportRequest, catalog
+from redbroker.admin.reports.namesakes import load_stream_topics
+from redbroker.app.calls.shared_name import describe_shared_name
+from redbroker.app.handlers.forgotten_rename import warn_if_renamed
+from redbroker.app.handlers.new_group import is_group_new, log_old_records
 from redbroker.app.handlers.renamed_group import load_earlier_names
+from redbroker.app.handlers.reports import load_names
+from redbroker.base.earlier_names import get_earlier_logger_name
 
 if TYPE_CHECKING:
     from redbroker.app.handlers.subscription import Subscription
@@ -15,6 +22,8 @@ if TYPE_CHECKING:
     from redbroker.client.clock import Clock
     from redbroker.client.connection import Connection
     from redbroker.client.consumer.consumer import Consumer
+
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.handlers.runner"))
 
 
 class GroupStart:
@@ -41,11 +50,34 @@ class GroupStart:
         async with contextlib.nullcontext() if former_name is None else former_name.hold():
             is_reserved = former_name is not None and former_name.is_reserved
             subscription.reserved_group = subscription.formerly if is_reserved else None
-            await log_if_group_is_new(self._engine, topic, self._consumer.config, self._clock.now_ms())
+            await self._log_if_new()
+            await self._log_if_shared()
             subscription.earlier_groups = await load_earlier_names(
                 self._engine, topic, subscription.group, subscription.formerly
             )
             yield
+
+    async def _log_if_new(self) -> None:
+        """Say what a group without offsets in the topic is about to do."""
+        subscription = self._subscription
+        topic = subscription.topic.name
+        config = self._consumer.config
+        # A group that begins at the end repeats nothing, and is often one of many with the same handler.
+        is_harmless = config.auto_offset_reset in ("latest", "none") and subscription.options["inbox"] is None
+        if is_harmless or not await is_group_new(self._engine, topic, subscription.group):
+            return
+        await log_old_records(self._engine, topic, config, self._clock.now_ms())
+        if self._consumer._label is not None:
+            await warn_if_renamed(self._engine, subscription, self._consumer._label)
+
+    async def _log_if_shared(self) -> None:
+        """Log an error if a stream application reads the topic under the name of the group."""
+        group = self._subscription.group
+        topic = self._subscription.topic.name
+        if topic in await load_names(
+            self._engine, catalog.GROUP_STREAM_TOPICS, load_stream_topics, ReportRequest(group)
+        ):
+            log.error("%s", describe_shared_name(group, topic, "a stream application"))
 
     def list_watches(self) -> list[Coroutine[Any, Any, None]]:
         """Return the coroutines that run beside the handlers. One raises if the group must stop."""

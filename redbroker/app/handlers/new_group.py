@@ -1,12 +1,8 @@
-"""Says at the start of a service how many old records a new group is about to handle.
-
-A renamed group is a new one. Without this line, nothing would show why it handles everything again.
-"""
+"""Finds out at the start of a service whether a group is new, and says how many old records it is about to handle."""
 
 from __future__ import annotations
 
 import logging
-import shlex
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -27,28 +23,36 @@ LOOKUP_S = 5.0
 """The longest that the count delays the start."""
 
 
-async def log_if_group_is_new(engine: ClientEngine, topic_name: str, config: ConsumerConfig, now_ms: int) -> None:
-    """Log how many stored records a group will handle, if it has no committed offset in a topic. Errors are ignored."""
-    assert config.group_id is not None
+async def is_group_new(engine: ClientEngine, topic_name: str, group: str) -> bool:
+    """Return whether a group has no committed offset in a topic. After an error, return False."""
+    topic = engine.topics.get(topic_name)
+    if topic is None:
+        return False
+    with suppress(KafkaError, TimeoutError):
+        async with timeout(LOOKUP_S):
+            partitions = [TopicPartition(topic_name, index) for index in range(topic.partitions)]
+            commits = await engine.offsets.fetch(group, partitions)
+            return all(commit.offset < 0 for commit in commits.values())
+    return False
+
+
+async def log_old_records(engine: ClientEngine, topic_name: str, config: ConsumerConfig, now_ms: int) -> None:
+    """Log how many stored records a new group will handle. Errors are ignored."""
     topic = engine.topics.get(topic_name)
     if topic is None or config.auto_offset_reset in ("latest", "none"):  # the consumer logs what `latest` skips
         return
     record_count = 0
     with suppress(KafkaError, TimeoutError):
         async with timeout(LOOKUP_S):
-            partitions = [TopicPartition(topic_name, index) for index in range(topic.partitions)]
-            commits = await engine.offsets.fetch(config.group_id, partitions)
-            if all(commit.offset < 0 for commit in commits.values()):
-                record_count = await _count_offsets(engine, topic, config.reset_duration_ms, now_ms)
+            record_count = await _count_offsets(engine, topic, config.reset_duration_ms, now_ms)
     if record_count:
         log.info(
             "Group %r is new in %s, and handles up to %s: auto_offset_reset is %s. To let a renamed group continue"
-            " instead, run `redbroker group rename OLD_NAME %s` before its first start.",
+            ' instead, add formerly="ITS_LAST_NAME".',
             config.group_id,
             topic_name,
             format_count(record_count, "old record"),
             config.auto_offset_reset,
-            shlex.quote(config.group_id),
         )
 
 

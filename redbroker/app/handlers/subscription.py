@@ -81,6 +81,8 @@ class Subscription:
         """The names of the group before its renames, for inboxes. The runner loads them at its start."""
         self.reserved_group: str | None = None
         """The former name, while it may continue after a rollback. An inbox then records events for it, too."""
+        self.other_groups: list[str] = []
+        """The other groups with which the app reads the topic."""
         self.handler = handler
         self.options = options
         self.settings = settings

@@ -117,8 +117,8 @@ class ShareMembership:
                     if error.code is ErrorCode.GROUP_ID_NOT_FOUND:
                         raise KafkaError(
                             error.code,
-                            f"A consumer group has the name of the queue {self.group!r}. Fix: use another name for one"
-                            " of them.",
+                            f"A consumer group has the name of the queue {self.group!r}. Groups, queues and stream"
+                            " applications share one set of names. Fix: use another name for the one that is new.",
                         ) from None
                     if error.code in PERMISSION_DENIED_CODES:
                         raise

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
+from redbroker.app.calls.shared_name import describe_shared_name
 from redbroker.app.retries import FAILURE_BYTES_MAX
 from redbroker.app.streams.leftovers import check_samples, check_topic_is_drained
 from redbroker.app.topics.creation import READABLE_BYTES
@@ -19,6 +20,7 @@ from redbroker.app.topics.own_topics import (
 )
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.streams.applications import Applications
+from redbroker.machines.consumer_group import ConsumerGroup
 from redbroker.streams.continuation import adopt, adopt_topics
 from redbroker.streams.description import Application, read_application
 from redbroker.streams.nodes import Node, build_topology_error
@@ -105,8 +107,22 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
         await applications.change(application_id, adopt_stored)
         for warning in warnings:
             log.warning("%s", warning)
+        await _log_if_name_is_shared(engine, application_id, topology)
         await _create_internal_topics(engine, topology, partition_counts)
     await _create_named_topics(engine, topology)
+
+
+async def _log_if_name_is_shared(engine: Engine, application_id: str, topology: Topology) -> None:
+    """Log an error if a running handler reads a source topic in a group that has the name of the application."""
+    group = await engine.groups.get(application_id)
+    if not isinstance(group, ConsumerGroup):
+        return
+    handled_topics: set[str] = set()
+    for member in group.members.values():
+        if member.pattern:  # a subscription has one for its retry topics
+            handled_topics.update(member.topics)
+    for topic in sorted(handled_topics & topology.sources.keys()):
+        log.error("%s", describe_shared_name(application_id, topic, "a group"))
 
 
 def follow_deployment(topology: Topology, stored: Application) -> None:

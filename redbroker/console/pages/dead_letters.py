@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 from starlette.routing import Route
 
+from redbroker.admin.renames import load_visible_renames
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.console.access import Permission
-from redbroker.console.context import get_console, get_user, load_topic
+from redbroker.console.context import get_cluster, get_console, get_user, load_topic
 from redbroker.console.pages.message import HEADERS_MAX
 from redbroker.console.pages.trace import build_key_trace_url
 from redbroker.console.previewing import PreviewCluster
@@ -153,6 +154,7 @@ async def show_dead_letters(request: Request) -> Response:
         before=before,
         registry_problem=registry_problem,
         rows=rows,
+        renames=await load_visible_renames(get_cluster(request)),
         causes=cause_counts.most_common(CAUSES_MAX),
         examined_count=cause_counts.total(),
         counts=counts,
@@ -225,6 +227,7 @@ async def render_dead_letter(
         dead_letter=dead_letter,
         state=state,
         route=route,
+        renames=await load_visible_renames(get_cluster(request)),
         may_dismiss=user.may_change(Permission.WRITE_TOPIC, topic.name),
         findings=findings,
         registry_problem=registry_problem,

@@ -30,6 +30,10 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 
+NAME_OF_QUEUE = (
+    "There is a group with this name, but it is not a consumer group: it is a queue or share group. Groups, queues and"
+    " stream applications share one set of names. Fix: use another name for the one that is new."
+)
 PackedMembers = dict[str, tuple[Any, orjson.Fragment]]
 """A cache by member id: a member, and its JSON."""
 
@@ -68,6 +72,8 @@ def step(group: Group | None, event: Any, now_ms: int, settings: Settings, conte
     current_type = "classic" if group is None else group.type
     required_type = TYPE_BY_EVENT.get(type(event).__name__, current_type)
     group_type = GROUP_TYPES[required_type]
+    if current_type == "share" and required_type == "consumer":
+        return Step(group, KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, NAME_OF_QUEUE))
     if group is not None and current_type not in (required_type, *group_type.converts):
         return Step(group, wrong_type_error(required_type))
     result = group_type.step(group, event, now_ms, settings, context)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 import re
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.counts import count_records_between
@@ -17,6 +17,7 @@ from redbroker.base.retry_topics import RESUME_HEADERS
 from redbroker.base.types import split_into_chunks
 from redbroker.client.records.reader import Reader
 from redbroker.client.types import ConsumerRecord
+from redbroker.engine.groups.renames import Rename, find_new_name
 from redbroker.engine.loads import limit_page_bytes
 from redbroker.engine.log.dead_letter_marks import DeadLetterState, Marks
 from redbroker.engine.log.offset_ranges import OffsetRanges
@@ -55,6 +56,12 @@ class DeadLetter(NamedTuple):
             if key == HEADER_PREFIX + name:
                 return bytes(value or b"").decode(errors="replace")
         return ""
+
+    def find_group(self, renames: Iterable[Rename]) -> str:
+        """Return the group that has failed on it, under the name that it has got with `formerly=`, if any."""
+        group = self.get_failure_header("group")
+        renames_in_code = [rename for rename in renames if rename.get("in_code")]
+        return find_new_name(renames_in_code, group, self.source) or group
 
     @property
     def source(self) -> str:

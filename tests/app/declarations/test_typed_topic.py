@@ -36,6 +36,7 @@ def test_the_docstring_has_a_row_for_each_option() -> None:
 def test_each_option_reaches_the_subscription() -> None:
     app = RedBroker()
     options: dict[str, Any] = {
+        "formerly": "accounts",
         "parallel_by_key": 2,
         "concurrency": 3,
         "timeout_s": 4,

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -331,32 +331,37 @@ def build_service_of_alice(teams: Teams, topic: str) -> Service:
     )
 
 
-async def test_retries_and_dead_letters_follow_through_workers(teams: Teams) -> None:
+async def run_until(app: RedBroker, condition: Callable[[], object]) -> None:
+    async with app:
+        await until(condition)
+
+
+def test_retries_and_dead_letters_follow_through_workers(teams: Teams) -> None:
+    alice = teams.user("alice")
     service = build_service_of_alice(teams, "a.fees")
     service.options["retry"] = Retry(attempts=1)
-    await service.run_once("a.old", failure_count=1)
+    asyncio.run(service.run_once("a.old", failure_count=1))
     service.options["retry"] = Retry(attempts=2, backoff="fixed", backoff_s=4)
-    await service.run_once("a.old", failure_count=1)
-    async with service.build("a.new", "a.old"):
-        await until(lambda: service.attempts[1] == [1, 2])
-        assert (service.attempts[0], service.groups[1]) == ([1], "a.new")
-        listing = await asyncio.to_thread(teams.user("alice").out, "dlq list a.fees.dead")
-        assert "a.new" in listing
-        await asyncio.to_thread(teams.user("alice").out, "dlq resend a.fees.dead --only-failed-group --yes")
-        await until(lambda: service.groups[0] == "a.new")
+    asyncio.run(service.run_once("a.old", failure_count=1))
+    asyncio.run(run_until(service.build("a.new", "a.old"), lambda: service.attempts[1] == [1, 2]))
+    assert (service.attempts[0], service.groups[1]) == ([1], "a.new")
+    [dead_letter] = alice.json("dlq list a.fees.dead")
+    assert dead_letter["group"] == alice.json("dlq show a.fees.dead")["group"] == "a.new"
+    alice.out("dlq resend a.fees.dead --only-failed-group --yes")
+    asyncio.run(run_until(service.build("a.new"), lambda: service.groups[0] == "a.new"))
 
 
-async def test_a_missing_permission_is_named_only_while_it_is_needed(teams: Teams) -> None:
+def test_a_missing_permission_is_named_only_while_it_is_needed(teams: Teams) -> None:
     service = build_service_of_alice(teams, "a.rents")
-    await service.run_once("a.first", "never")
-    await Service(teams.storage.url, topics=("a.rents",), dlq="a.rents.dead").run_once("rents")
+    asyncio.run(service.run_once("a.first", "never"))
+    asyncio.run(Service(teams.storage.url, topics=("a.rents",), dlq="a.rents.dead").run_once("rents"))
+    service.expected_attempts[1] = []  # skips the number, so that a repeated record would show
+    app = service.build("a.rents", "rents")
     with contextlib.suppress(KafkaError):
-        async with service.build("a.rents", "rents") as app:
-            await until(lambda: app.health()["failure"])
-            assert "permission Read on the group rents" in app.health()["failure"].replace("'", "")
-    await asyncio.to_thread(teams.user("admin").out, "acl add alice -o read --group rents")
-    service.expected_attempts[1] = []  # sent by the other service
-    await service.run_once("a.rents", "rents")
-    await asyncio.to_thread(teams.user("admin").out, "acl remove alice -o read --group rents --yes")
-    await service.run_once("a.rents", "rents")
+        asyncio.run(run_until(app, lambda: app.health()["failure"]))
+    *_, advice = app.health()["failure"].partition("redbroker ")
+    teams.user("admin").out(advice)
+    asyncio.run(service.run_once("a.rents", "rents"))
+    teams.user("admin").out(advice.replace("add", "remove"), "--yes")
+    asyncio.run(service.run_once("a.rents", "rents"))
     assert service.attempts == {0: [1], 2: [1], 3: [1]}

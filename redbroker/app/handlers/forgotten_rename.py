@@ -1,0 +1,68 @@
+"""Warns if a group is new in a topic that the same handler of the same service has read under another name."""
+
+from __future__ import annotations
+
+import logging
+import os
+import re
+import socket
+from typing import TYPE_CHECKING
+
+from redbroker.admin.reports import ReportRequest, catalog
+from redbroker.admin.reports.namesakes import load_namesakes
+from redbroker.app.handlers.reports import load_names
+from redbroker.base.earlier_names import get_earlier_logger_name
+
+if TYPE_CHECKING:
+    from redbroker.app.handlers.subscription import Subscription
+    from redbroker.engine.interface import ClientEngine
+    from redbroker.machines.member_label import MemberLabel
+
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.handlers.runner"))
+
+RANDOM_WORD = re.compile(r"[0-9a-f]{8,}|(?=.*[0-9])[0-9a-f]{6,}|(?=.{8})(.*[0-9][a-z]){2}.*")
+"""A word of a UUID, a token or a timestamp."""
+ORDINAL = re.compile(r"(?<![v0-9])[0-9]+")
+"""A number that is no version."""
+
+
+async def warn_if_renamed(engine: ClientEngine, subscription: Subscription, label: MemberLabel) -> None:
+    """Log a warning if a new group seems to be a renamed one. Errors are ignored."""
+    group = subscription.group
+    topic = subscription.topic.name
+    if is_generated(group, pid=os.getpid()):
+        return
+    request = ReportRequest(group, options={"topic": topic, "service": label.service, "handler": label.handler})
+    namesakes = await load_names(engine, catalog.GROUP_NAMESAKES, load_namesakes, request)
+    namesakes = [name for name in namesakes if name not in subscription.other_groups]
+    if subscription.options["inbox"] is None:  # with an inbox, each event is for one process only
+        namesakes = [name for name in namesakes if not are_instances(name, group, host=socket.gethostname())]
+    if namesakes:
+        log.warning(
+            "Group %r is new in %s, but the handler %s of the service %s has read this topic as the group %s. The new"
+            " group does not continue there: it can handle the same records again, also with an inbox. If this is a"
+            " rename, stop the service now, and add formerly=%s beside the name of the group. If it is meant as a new"
+            " group, there is nothing to do, and this warning ends with its first commit.",
+            group,
+            topic,
+            label.handler,
+            label.service,
+            " and ".join(map(repr, namesakes)),
+            repr(namesakes[0]) if len(namesakes) == 1 else '"ITS_LAST_NAME"',
+        )
+
+
+def is_generated(group: str, *, pid: int) -> bool:
+    """Return whether a name seems to be made for one process: it has a random word, or the id of the process."""
+    words = re.findall(r"[a-z0-9]+", group.lower())
+    has_pid = pid >= 100 and str(pid) in words  # a smaller one, as in a container, may as well be a version
+    return has_pid or any(map(RANDOM_WORD.fullmatch, words))
+
+
+def are_instances(other: str, own: str, *, host: str) -> bool:
+    """Return whether two names seem to be those of two processes: they differ in a number, or in the host."""
+    short_host = host.partition(".")[0]
+    before, found_host, _ = own.partition(short_host)
+    if found_host and short_host not in other and other.startswith(before):
+        return True
+    return ORDINAL.sub("#", other) == ORDINAL.sub("#", own)
