@@ -1,4 +1,4 @@
-"""Tells the user's own code from that of libraries, by the name of its file.
+"""Distinguishes the user's own code from that of libraries, by the name of its file.
 
 All that is installed counts as a library, except for the packages whose functions an app calls.
 """

@@ -26,6 +26,7 @@ from redbroker.app.outbox.outbox import Outbox
 from redbroker.app.retries import Retry
 from redbroker.base.error_text import format_traceback
 from redbroker.base.errors import KafkaError
+from redbroker.base.own_code import mark_as_own
 from redbroker.django_tasks.framework import (
     backends,
     base,
@@ -217,6 +218,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
             if encode_result(value, str).startswith(b"!"):  # "!" marks a stored error: the value is too large
                 raise ValueError("The return value has more than 1 MiB. Fix: store it, and return its id.")
         except BaseException as error:
+            mark_as_own(task.func)
             path = f"{type(error).__module__}.{type(error).__qualname__}"
             retry = self._app.queues[queue].options.retry
             attempt["error"] = {"exception_class_path": path, "traceback": format_traceback(error, TRACEBACK_BYTES_MAX)}

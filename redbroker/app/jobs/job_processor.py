@@ -471,14 +471,23 @@ class JobProcessor:
             history = parse_origin(record._replace(headers=()))
         history = history._replace(attempts=attempts - 1)  # the attempts before the one that has just failed
         if self._queue.dlq is not None:
-            await send_to_dlq(self._sender, self._queue.dlq, record, error, group=self._queue.name, before=history)
+            await send_to_dlq(
+                self._sender,
+                self._queue.dlq,
+                record,
+                error,
+                group=self._queue.name,
+                before=history,
+                tracebacks=self._tracebacks,
+            )
         else:
+            name = format_record_position(history.topic, history.partition, history.offset)
             log.error(
                 "%s failed for the last time. To keep such jobs, set dlq=True. The error: %s%s",
-                format_record_position(history.topic, history.partition, history.offset),
+                name,
                 format_error(error),
                 format_error_location(error),
-                exc_info=error,
+                exc_info=self._tracebacks.share(error, name),
             )
         if attempt is not None:
             await self._store_result(attempt, record, encode_error(error))

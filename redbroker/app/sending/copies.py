@@ -49,7 +49,7 @@ async def send_to_dlq(
     error: BaseException,
     group: str,
     before: History,
-    tracebacks: LoggedTracebacks | None = None,
+    tracebacks: LoggedTracebacks,
     source: str | None = None,
     behind_offset: int | None = None,
 ) -> None:
@@ -76,5 +76,5 @@ async def send_to_dlq(
         name,
         command,
         cause,
-        exc_info=(tracebacks or LoggedTracebacks()).share(error, name),
+        exc_info=tracebacks.share(error, name),
     )

@@ -110,7 +110,7 @@ class ProducerState:
         self.find_or_create_topic: Callable[[str], Awaitable[Topic | None]] | None = None
         """If set, it replaces the engine's `auto_create`. An app sets it to create its topics as it declares them."""
         self.is_sent_again: Callable[[EncodedHeaders], bool] = lambda headers: False
-        """Tells by its headers whether a record is safe elsewhere, as in an outbox. Its failure is then not logged."""
+        """Returns by its headers whether a record is safe elsewhere, as in an outbox. Its failure is not logged."""
         self.gathering: dict[str, bool] = {}  # by topic: whether `gather` was called in the last iteration
         self.idempotent = config.enable_idempotence and config.acks != 0
         self.partitioner = None if isinstance(config.partitioner, str) else config.partitioner  # None: murmur2
