@@ -228,7 +228,7 @@ class RedBroker(StreamSources, EarlierAttributes):
 
         value        the type of the jobs' values, such as a dataclass. A queue with functions has none
         lock         how long a job is locked for one process. The app renews the locks of running jobs. If a process
-                     dies, another one can run its jobs after this time
+                     hangs or its machine vanishes, another one can run its jobs after this time
         retry        when to run a failed job again. An attempt also counts if the process died. Default: 5 attempts
         dlq          the dead-letter topic for jobs that failed for the last time. True: `<name>.dlq`. None: they are
                      logged and counted. The queue counts all dead letters in this topic as its own

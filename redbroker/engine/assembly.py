@@ -277,7 +277,7 @@ async def assemble(
     group_maintenance = GroupMaintenance(
         groups, offsets, workers, settings, partial(abort_member_transactions, transactions)
     )
-    presence = Presence(groups, shares, topics, group_maintenance.expire)
+    presence = Presence(groups, shares, topics, group_maintenance.expire, is_embedded=is_embedded(settings.storage_url))
     lifetime.at_end(presence.close)
     transaction_maintenance = TransactionMaintenance(
         transactions, workers, Outages(storage, workers.interval_multiplier)

@@ -30,6 +30,7 @@ class NoteWarnings(logging.Handler):
             note("lost")
 
 
+logging.basicConfig(level=logging.INFO, format="%(asctime)s %(process)d %(message)s")
 logging.getLogger("redbroker").addHandler(NoteWarnings())
 orders = app.topic("orders", value=str, partitions=PARTITIONS)
 invoices = app.topic("invoices", value=str, partitions=1)

@@ -235,6 +235,7 @@ def test_a_failover_with_sentinel_costs_nothing(create_service: StartService) ->
         time.sleep(1)  # the replica gets the lock of the job
         servers.kill_master()
         wait_until(lambda: servers.replica.info("role") == "master", what="the replica is promoted")
+        time.sleep(LONGER_THAN_GRACE_S)  # the former master comes back empty, so the processes must have left it
         servers.master.options = ("--replicaof", "127.0.0.1", str(servers.replica.port))
         servers.master.start()
         service.assert_nothing_lost()

@@ -370,7 +370,7 @@ class Membership:
         elif self._confirmed_s - self._reconciled_s > EXPLAIN_AFTER_S:
             self._reconciled_s = math.inf  # prevents further warnings until the member is reconciled again
             log.warning(
-                "Group %r: waiting for partitions that other members own. If the process of a member was killed, its"
+                "Group %r: waiting for partitions that other members own. If a member hangs or cannot be reached, its"
                 " session expires within %.0f s (session_timeout_ms).",
                 self.group,
                 self._session_s,

@@ -47,7 +47,10 @@ class Presence:
         shares: Shares,
         topics: Topics,
         expire_members: Callable[[str, tuple[str, ...]], Awaitable[None]],
+        *,
+        is_embedded: bool,
     ) -> None:
+        self._is_embedded = is_embedded
         self._groups = groups
         self._shares = shares
         self._topics = topics
@@ -97,9 +100,9 @@ class Presence:
         """Start to delete the entry of a member that ends in order. The task does not fail."""
         return self._tasks.start(self._try_to_run("forget", group, member_id, holder=""))
 
-    def note_closed(self, group: str, member_id: str, holder: str) -> None:
-        """Store in the background that the client of a worker has closed its connection."""
-        self._tasks.start(self._try_to_run("close", group, member_id, holder))
+    def note_closed(self, group: str, member_id: str, holder: str) -> asyncio.Task[None]:
+        """Start to store that the client of a worker has closed its connection. The task does not fail."""
+        return self._tasks.start(self._try_to_run("close", group, member_id, holder))
 
     async def _try_to_run(self, action: str, group: str, member_id: str, holder: str) -> None:
         with contextlib.suppress(KafkaError):  # then the timeouts apply
@@ -119,7 +122,8 @@ class Presence:
         keys = GroupKeys(self._shares.prefix, group)
         script_keys = (keys.presence, keys.head, keys.sessions, keys.beats, keys.limits)
         channels = self.get_channel(group, member_id="")
-        return self._groups.run(group, "presence", script_keys, (action, channels, member_id, holder, era, *other_ids))
+        args = (action, channels, member_id, holder, era, int(self._is_embedded), *other_ids)
+        return self._groups.run(group, "presence", script_keys, args)
 
     async def close(self) -> None:
         """Wait briefly for the calls in the background, and cancel the rest."""

@@ -18,7 +18,7 @@
 --   forget    Deletes the entry of the member
 --
 -- KEYS     presence head sessions beats limits
--- ARGV     action channels member_id holder known_era
+-- ARGV     action channels member_id holder known_era is_embedded:int
 -- REST     other_id
 -- RETURNS  value...
 -- USES     clock allow_when_full
@@ -45,8 +45,10 @@ local function count_subscribers(id)
   return type(reply) == 'table' and reply[2] or nil
 end
 
--- Returns the run id of this server. It is empty if scripts may not read it.
+-- Returns the run id of this server. It is empty if scripts may not read it, and for the embedded server: that dies
+-- together with the processes of its container, so its restart says nothing in their favour.
 local function read_run_id()
+  if is_embedded == 1 then return '' end
   local info = redis.pcall('INFO', 'server')
   local _, colon = string.find(type(info) == 'string' and info or '', 'run_id:', 1, true)
   return colon and string.sub(info, colon + 1, colon + 40) or ''

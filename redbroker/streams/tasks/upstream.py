@@ -157,7 +157,7 @@ class Upstream:
             if self._trackers[topic, slowest_partition].is_stuck(survey.began_s):
                 log.warning(
                     "Task %s:%d has processed nothing for %.0f s, and others wait for it. Either one of its functions"
-                    " takes so long, or its process was killed: then another one continues when its session expires.",
+                    " takes so long, or its machine is gone: then another process continues when its session expires.",
                     sender.name,
                     slowest_partition,
                     STUCK_S,
