@@ -185,7 +185,7 @@ Cluster: rb:{meta}:…
     group_creators, topic_creators, transactional_id_creators
                    hash     name -> who created it: `User:NAME`, or the address of a client without a login
     streams        hash     id of a stream application -> JSON of its topology, see streams/description.py
-    renames        hash     old name of a group -> JSON {to, offsets}, see groups/renames.py
+    renames        hash     old name of a group, or topic and old name -> JSON {to, …}, see groups/renames.py
     deadlines      zset     names of hashes with a field `ends` instead of an expiry, see health/expiry.py
     losses         zset     "<topic> <partition> <offset> <records, or `forgotten`>": a log was truncated to this
                             offset. Scored by the time, see health/losses.py
