@@ -63,6 +63,9 @@ class BatchExecutor(Generic[R]):
         self.has_cancelled = self._batches.has_cancelled
         self.committable = self._batches.committable
         self.list_running = self._batches.list_running
+        self.suspend = self._batches.suspend
+        self.begin_again = self._batches.begin_again
+        self.is_too_far_ahead = self._batches.is_too_far_ahead
         self.held_back = 0
         self.wait_for_failure = self._batches.wait_for_failure
 
@@ -85,7 +88,20 @@ class BatchExecutor(Generic[R]):
     @property
     def is_idle(self) -> bool:
         """Whether no batch runs or is due."""
-        return not self._running_sizes and all(self._ms_until_due(partition) > 0 for partition in self._timers)
+        return self._batches.is_idle and all(self._ms_until_due(partition) > 0 for partition in self._timers)
+
+    @property
+    def suspended_count(self) -> int:
+        """The number of batches that are in `suspend`."""
+        return self._batches.suspended_count
+
+    def list_queued(self, partition: TopicPartition) -> list[R]:
+        """Return the records of a partition that are in no batch yet, in order."""
+        return [record for _, _, record in self._waiting.get(partition, ())]
+
+    def list_begun(self, partition: TopicPartition) -> list[R]:
+        """Return the records of the call that runs or is suspended in a partition."""
+        return [record for batch in self._batches.list_begun(partition) for record in batch]
 
     def list_first_waiting(self) -> list[R]:
         """Return the first record of each batch that waits for its handler, and of those that are in no batch yet."""

@@ -20,6 +20,7 @@ from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.handlers.batch_context import BatchContext, BatchRecord
 from redbroker.app.handlers.batch_results import BatchResults
 from redbroker.app.handlers.processor import RecordProcessor
+from redbroker.app.handlers.record_outages import Excused
 from redbroker.app.sending.result_buffer import Source
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.rejected_records import RejectedRecords
@@ -99,8 +100,13 @@ class BatchProcessor(RecordProcessor):
                 _, decoded = handler_and_record
                 batch.append((record, decoded))
         # With `exactly_once`, the call may have to be repeated without its failed records. Each time the batch shrinks.
-        while batch:
-            batch = await self._call_handler(batch, span)
+        try:
+            while batch:
+                batch = await self._call_handler(batch, span)
+        except Excused as excused:
+            if fatal is not None:  # these are not done either
+                excused.excuse.records.extend(records[records.index(fatal[0]) :])
+            raise
         if fatal is not None:  # the stop commits this offset, so a restart begins exactly at the undecodable record
             fatal_record, fatal_error = fatal
             self.stopped_at[TopicPartition(fatal_record.topic, fatal_record.partition)] = fatal_record.offset
@@ -111,6 +117,8 @@ class BatchProcessor(RecordProcessor):
 
         Return the records for which the call must be repeated. There are some only with `exactly_once`, if a record
         has failed and the handler has sent something outside of `with record:`, which may be a result of that record.
+
+        Raises `Excused` with the records that are not done if an outage may have failed some.
         """
         topic = self._subscription.topic.name
         group = self._subscription.group
@@ -122,25 +130,39 @@ class BatchProcessor(RecordProcessor):
         context = BatchContext(records, group, sender.send, self._sender.app)
         values = [decoded.value for _, decoded in batch]
         result_topic = self._subscription.options["to"]
+        returned = None
         batch_error = None
+        call = self.outages.begin_call(self._handler)
+        earlier_skips = self._counts.inbox_skipped
         try:
-            try:
-                returned = await self._handler.run(values, context, results)
-            finally:
-                for record in records:
-                    record.has_ended = True
-                if results is not None:
-                    results.close()
-            if result_topic is not None and returned is not None:
-                await self._send_results(result_topic, records, returned, results)
-            elif result_topic is not None and any(record.error is None for record in records):
-                self._reminders.warn(RETURNED_NONE, self._handler.name, result_topic)
+            returned = await self._handler.run(values, context, results)
         except Exception as error:
             batch_error = error
+        finally:
+            for record in records:
+                record.has_ended = True
+            if results is not None:
+                results.close()
+        has_skipped = self._counts.inbox_skipped != earlier_skips
+        excuse = await self.outages.judge_batch(self._handler, records, call, batch_error, has_skipped=has_skipped)
+        if result_topic is not None and batch_error is None:
+            try:
+                await self._send_results(result_topic, records, returned, results)
+            except Exception as error:
+                batch_error = error
         failures = _collect_failures(records, batch_error)
+        excused_offsets = set() if excuse is None else {record.offset for record in excuse.records}
+        if counted_failures := [failure for failure in failures if failure.record.offset not in excused_offsets]:
+            await self._retry_all(counted_failures)
         if failures:
-            await self._retry_all(failures)
             record_error(span, failures[0].error)
+        if excuse is not None:
+            if results is None:
+                self._counts.handled += len(batch) - len(failures)
+            else:  # discard all results, so that they are stored in the order of their records
+                done_offsets = {failure.record.offset for failure in counted_failures}
+                excuse.records[:] = [stored for stored, _ in batch if stored.offset not in done_offsets]
+            raise Excused(excuse)
         if batch_error is not None:
             return []
         if results is not None:
@@ -164,6 +186,10 @@ class BatchProcessor(RecordProcessor):
 
         If one is rejected, only its record fails. Raises TypeError unless there is one value for each record.
         """
+        if returned is None:
+            if any(record.error is None for record in records):
+                self._reminders.warn(RETURNED_NONE, self._handler.name, topic)
+            return
         if not isinstance(returned, list | tuple) or len(returned) != len(records):
             description = f"{len(returned)} results" if isinstance(returned, list | tuple) else type(returned).__name__
             raise TypeError(

@@ -7,6 +7,8 @@
 Records that must be handled in order share a key: the partition, or the partition and the record's key. A partition
 with `in_flight_max` records, queued ones included, is full: the caller pauses it until half of them are done.
 Therefore a slow handler does not delay other partitions.
+
+A handler that waits for an outage suspends itself. It keeps its key and its share of `parallel`, but does not run.
 """
 
 from __future__ import annotations
@@ -16,7 +18,7 @@ import contextlib
 import functools
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Coroutine, Hashable
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Hashable
 from typing import Any, Generic, NamedTuple, TypeVar
 
 from redbroker.base.background import cancel_and_wait
@@ -24,9 +26,12 @@ from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 
 R = TypeVar("R")
+T = TypeVar("T")
 
 NO_OFFSET = -1
 """Is below every offset, so no record is at or before it."""
+AHEAD_RECORDS_MAX = 10_000
+"""Records from one that waits in memory, at which a partition is full. The rest of a poll may follow."""
 
 
 class OffsetTracker:
@@ -84,6 +89,7 @@ class KeyedQueue(Generic[R]):
 
     __slots__ = (
         "in_flight",
+        "is_removed",
         "is_scheduled",
         "items_by_key",
         "last_sequential_offset",
@@ -106,6 +112,7 @@ class KeyedQueue(Generic[R]):
         self.running_count = 0  # handlers whose task has not ended
         self.released_count = 0  # those of them that no longer count for the limits: see `KeyedExecutor.release`
         self.is_scheduled = False  # whether the executor's `_scheduled_queues` contains it
+        self.is_removed = False  # whether the executor's `remove` has begun
 
     def drop_after(self, offset: int) -> int:
         """Remove the queued records after `offset`, and return their number. Running handlers are not affected."""
@@ -156,6 +163,8 @@ class KeyedExecutor(Generic[R]):
         self._scheduled_queues: deque[KeyedQueue[R]] = deque()  # may start a handler; each starts one in turn
         # The queue, key, start time and record of each handler, oldest first. Plain tuples: there is one per record.
         self._running: dict[asyncio.Task[None], tuple[KeyedQueue[R], Hashable, float, R]] = {}
+        self._suspended: dict[asyncio.Task[None], tuple[KeyedQueue[R], int, R]] = {}  # queue, offset and record
+        self._resuming_count = 0  # suspended handlers that only wait for their share of `concurrency`
         self._released: set[asyncio.Task[None]] = set()
         self._cancelled: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
@@ -176,7 +185,12 @@ class KeyedExecutor(Generic[R]):
     @property
     def is_idle(self) -> bool:
         """Whether no handler runs or is due."""
-        return not self.in_flight
+        return not self.in_flight or bool(self._suspended and not self._running)
+
+    @property
+    def suspended_count(self) -> int:
+        """The number of handlers that are in `suspend`."""
+        return len(self._suspended)
 
     @property
     def held_back(self) -> int:
@@ -189,7 +203,24 @@ class KeyedExecutor(Generic[R]):
 
     def list_first_waiting(self) -> list[R]:
         """Return the first record of each key that waits for its handler."""
-        return [items[0].record for queue in self._queues.values() for items in queue.items_by_key.values() if items]
+        records = [record for _, _, record in self._suspended.values()]
+        for queue in self._queues.values():
+            records += [items[0].record for items in queue.items_by_key.values() if items]
+        return records
+
+    def list_queued(self, partition: TopicPartition) -> list[R]:
+        """Return the records of a partition whose handler has not started, in the order of their offsets."""
+        items = [item for items in self._queues[partition].items_by_key.values() for item in items]
+        return [item.record for item in sorted(items, key=lambda item: item.offset)]
+
+    def list_begun(self, partition: TopicPartition) -> list[R]:
+        """Return the records of a partition whose handler runs or is suspended."""
+        running = [record for queue, _, _, record in self._running.values() if queue.partition == partition]
+        return running + [record for queue, _, record in self._suspended.values() if queue.partition == partition]
+
+    def is_too_far_ahead(self, partition: TopicPartition) -> bool:
+        """Return whether a partition may read no further past its oldest record that is not done."""
+        return self._queues[partition].offsets.uncommittable_count >= AHEAD_RECORDS_MAX
 
     def has_cancelled(self, task: asyncio.Task[Any]) -> bool:
         """Return whether `remove` has cancelled this handler's task."""
@@ -207,7 +238,7 @@ class KeyedExecutor(Generic[R]):
         queue.offsets.begin(offset)
         self.in_flight += 1
         queue.in_flight += 1
-        if queue.in_flight >= self._in_flight_max:
+        if queue.in_flight >= self._in_flight_max or (self._suspended and self.is_too_far_ahead(partition)):
             self.full_partitions.add(partition)
         items = queue.items_by_key.get(key)
         if items is None:
@@ -228,6 +259,35 @@ class KeyedExecutor(Generic[R]):
         self._released.add(task)
         queue.released_count += 1
         self._free_key(queue, key)
+
+    async def suspend(self, offset: int, wait: Callable[[], Awaitable[T]]) -> T:
+        """Await `wait()` in the task of a handler, whose records from `offset` on are not done, and return its result.
+
+        Meanwhile the handler does not count for `concurrency` and `oldest_s`, and `remove` cancels it at once.
+        """
+        task = asyncio.current_task()
+        assert task is not None
+        queue, key, _, record = self._running.pop(task)
+        self._suspended[task] = queue, offset, record
+        if queue.is_removed:
+            self._cancel_suspended(task)
+        self._changed.set()
+        self._start_handlers()
+        try:
+            await asyncio.sleep(0)  # a cancellation arrives here, also if `wait` returns at once
+            result = await wait()
+            await self._wait_for_concurrency()
+            return result
+        finally:
+            del self._suspended[task]
+            self._running[task] = queue, key, self._now_s(), record
+
+    def begin_again(self, record: R) -> None:
+        """Let the calling handler count as one that has started now, with this record."""
+        task = asyncio.current_task()
+        assert task is not None
+        queue, key, _, _ = self._running.pop(task)
+        self._running[task] = queue, key, self._now_s(), record
 
     def committable(self) -> dict[TopicPartition, int]:
         """Return the offset to commit for each partition with a finished record: every record below it is done."""
@@ -251,12 +311,17 @@ class KeyedExecutor(Generic[R]):
         """Stop handling these partitions, and return the offset to commit for each.
 
         Handlers that have started may finish within `drain_s`, then they are cancelled. Queued records before the last
-        started one are handled, too: without them, later records that are done could not be committed.
+        started one are handled, too: without them, later records that are done could not be committed. Suspended
+        handlers are cancelled at once.
         """
         removed = {partition: self._queues[partition] for partition in partitions if partition in self._queues}
         for queue in removed.values():
             last_kept_offset = queue.last_started_offset if drain_s > 0 else NO_OFFSET
             self.in_flight -= queue.drop_after(last_kept_offset)
+            queue.is_removed = True
+        for task, (queue, _, _) in self._suspended.items():
+            if queue.is_removed:
+                self._cancel_suspended(task)
         self._changed.set()
         with contextlib.suppress(TimeoutError):
             async with timeout(drain_s):
@@ -265,6 +330,7 @@ class KeyedExecutor(Generic[R]):
         for queue in removed.values():
             self.in_flight -= queue.drop_after(NO_OFFSET)
         late_tasks = {task for task, (queue, _, _, _) in self._running.items() if queue in removed.values()}
+        late_tasks |= {task for task, (queue, _, _) in self._suspended.items() if queue in removed.values()}
         self._cancelled |= late_tasks
         await cancel_and_wait(*late_tasks)
         for partition in removed:
@@ -290,7 +356,25 @@ class KeyedExecutor(Generic[R]):
 
     def _has_room(self, queue: KeyedQueue[R]) -> bool:
         """Return whether a full partition may be read again."""
+        if self._suspended and self.is_too_far_ahead(queue.partition):
+            return False
         return queue.in_flight <= self._in_flight_max // 2
+
+    def _cancel_suspended(self, task: asyncio.Task[None]) -> None:
+        """Leave the record of a suspended handler to the next owner of its partition, and so all later ones, too."""
+        queue, offset, _ = self._suspended[task]
+        self.in_flight -= queue.drop_after(offset)
+        self._cancelled.add(task)
+        task.cancel()
+
+    async def _wait_for_concurrency(self) -> None:
+        """Wait until a suspended handler may run again. It has precedence over handlers that have not started."""
+        self._resuming_count += 1
+        try:
+            while len(self._running) - len(self._released) >= self._concurrency:
+                await self._wait_for_change()
+        finally:
+            self._resuming_count -= 1
 
     def _schedule(self, queue: KeyedQueue[R]) -> None:
         """Add a partition's queue to `_scheduled_queues`, where it waits to start its next handler.
@@ -313,7 +397,7 @@ class KeyedExecutor(Generic[R]):
         Handlers that have called `release` do not count for `concurrency`.
         """
         while self._scheduled_queues and self.failure is None:
-            if len(self._running) - len(self._released) >= self._concurrency:
+            if len(self._running) - len(self._released) + self._resuming_count >= self._concurrency:
                 return
             queue = self._scheduled_queues.popleft()
             queue.is_scheduled = False

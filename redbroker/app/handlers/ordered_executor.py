@@ -20,7 +20,7 @@ from collections.abc import Callable, Collection, Coroutine, Hashable
 from dataclasses import dataclass, field
 from typing import Any
 
-from redbroker.app.handlers.keyed_executor import Item, KeyedExecutor, KeyedQueue
+from redbroker.app.handlers.keyed_executor import AHEAD_RECORDS_MAX, Item, KeyedExecutor, KeyedQueue
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.types import TopicPartition, format_record_position
@@ -29,8 +29,6 @@ from redbroker.client.types import ConsumerRecord
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.handlers.runner"))
 
-AHEAD_RECORDS_MAX = 10_000
-"""Records from the oldest one that is not done, at which a partition is full. The rest of a poll may follow."""
 HELD_BYTES_MAX = 8 * 1024 * 1024
 """Bytes of the records of delayed keys, and of results that cannot be stored yet, at which a partition is full."""
 
@@ -83,7 +81,7 @@ class Delays:
 
     def hold_record(self, offset: int, record: ConsumerRecord) -> None:
         """Count a record of a delayed key, until `forget_record`."""
-        size = _measure_record(record)
+        size = measure_record(record)
         self.record_bytes[offset] = size
         self.nbytes += size
 
@@ -156,10 +154,8 @@ class OrderedExecutor(KeyedExecutor[ConsumerRecord]):
     def is_idle(self) -> bool:
         """Whether no handler runs or is due."""
         now_ms = self._clock.now_ms()
-        for queue, delays in self._delays.items():
-            if self._has_work(queue) or any(backoff.due_ms <= now_ms for backoff in delays.backoffs.values()):
-                return False
-        return True
+        backoffs = (backoff for delays in self._delays.values() for backoff in delays.backoffs.values())
+        return not self._running and all(backoff.due_ms > now_ms for backoff in backoffs)
 
     def find_failed_before(self, record: ConsumerRecord) -> int | None:
         """Return the offset of the oldest earlier record of the partition that has failed and is not done, or None."""
@@ -320,7 +316,7 @@ class OrderedExecutor(KeyedExecutor[ConsumerRecord]):
             )
 
 
-def _measure_record(record: ConsumerRecord) -> int:
+def measure_record(record: ConsumerRecord) -> int:
     """Return the bytes of the key, value and headers of a record that is not decoded."""
     parts = [record.key, record.value, *(value for _, value in record.headers)]
     return sum(len(part) for part in parts if isinstance(part, bytes))

@@ -7,6 +7,7 @@
 A record is done when its handler has returned, or when its copy is stored in a retry or dead-letter topic. If neither
 is configured, or the copy cannot be stored, `process` raises: the subscription stops and does not commit the record.
 With `keep_order`, there is no retry topic: `process` raises `RetryLater`, and the record is not done.
+If an outage may have caused the failure, `process` raises `Excused`, and the record has used no attempt.
 """
 
 from __future__ import annotations
@@ -26,9 +27,17 @@ from redbroker.app.handlers.event_group import EventGroup
 from redbroker.app.handlers.handler_inbox import SKIPPED
 from redbroker.app.handlers.key_guard import KeyGuard
 from redbroker.app.handlers.ordered_executor import RetryLater
+from redbroker.app.handlers.record_outages import Excused, RecordOutages, name_work
 from redbroker.app.handlers.result_sender import PendingResult, ResultSender
 from redbroker.app.handlers.subscription import Subscription
-from redbroker.app.retries import History, RetriedRecord, build_failure_headers, find_earlier_attempts, parse_history
+from redbroker.app.retries import (
+    AT_FAULT_HEADER,
+    History,
+    RetriedRecord,
+    build_failure_headers,
+    find_earlier_attempts,
+    parse_history,
+)
 from redbroker.app.sending.copies import ByteSender, send_copy, send_to_dlq
 from redbroker.app.sending.result_buffer import ResultBuffer, Results, Source
 from redbroker.app.sending.sender import Sender
@@ -72,6 +81,7 @@ class RecordProcessor:
         sender: Sender,
         chain: Chain,
         buffer: ResultBuffer | None,
+        outages: RecordOutages,
     ) -> None:
         self._subscription = subscription
         self._consumer = consumer
@@ -80,9 +90,10 @@ class RecordProcessor:
         self._chain = chain
         self._buffer = buffer
         self._counts = chain.counts
-        self._handlers = {
-            event_type: self._create_handler(function) for event_type, function in subscription.functions.items()
-        }
+        self.outages = outages
+        # Types that share a function share its handler, because an outage concerns the function.
+        handlers = {id(function): self._create_handler(function) for function in subscription.functions.values()}
+        self._handlers = {event_type: handlers[id(function)] for event_type, function in subscription.functions.items()}
         self._handler = next(iter(self._handlers.values()))  # for `check_threads`, any will do: they share one pool
         self._logged_types: set[str] = set()
         self._reminders = Reminders(log)
@@ -119,6 +130,14 @@ class RecordProcessor:
         A record whose headers name no group counts as one of this group.
         """
         return history.group not in ("", self._subscription.group)
+
+    def find_handler(self, record: ConsumerRecord) -> Handler | None:
+        """Return the handler that `process` would call for a record; None if it has none, or cannot be decoded."""
+        try:
+            event_type, _ = _decode_with_type(self._subscription, record)
+        except Exception:
+            return None
+        return self._handlers.get(event_type)
 
     # --- inside --------------------------------------------------------------------------------------------------
 
@@ -159,13 +178,20 @@ class RecordProcessor:
         context._topic = subscription.topic.name
         result_topic = subscription.options["to"]
         pending_result = None
+        call = self.outages.begin_call(handler)
+        earlier_skips = self._counts.inbox_skipped
+        has_returned = False
         try:
             result = await handler.run(decoded.value, context, results)
+            has_returned = True
             if result is SKIPPED:  # the inbox has counted it
                 return
+            if self._counts.inbox_skipped == earlier_skips:  # otherwise `is_new` may have skipped the work
+                self.outages.note_success(handler, record, call)
             if result_topic is not None and result is not None:
                 partition = TopicPartition(record.topic, record.partition)
-                if results is None and not self._commits.counts_delivery(partition, record.offset):
+                is_in_turn = not self.outages.out_of_turn or name_work(record) not in self.outages.out_of_turn
+                if results is None and is_in_turn and not self._commits.counts_delivery(partition, record.offset):
                     pending_result = PendingResult(partition)
                     await self.result_sender.send(pending_result, result_topic, result, decoded.key)
                 else:
@@ -177,6 +203,9 @@ class RecordProcessor:
         except Exception as error:
             if self._buffer is not None:
                 self._buffer.begin(record)  # discards what the failed attempt has sent
+            if not has_returned and (excuse := await self.outages.judge(handler, record, call, error)):
+                record_error(span, error)
+                raise Excused(excuse) from None
             await self._confirm_session()
             retry_later = await self._retry(record, context.attempt, error)
             record_error(span, error)
@@ -286,6 +315,8 @@ class RecordProcessor:
             due_ms = self._sender.clock.now_ms() + round(retry.pause_s(attempt) * 1000)
             history = find_earlier_attempts(record, subscription.topic.name)
             headers = build_failure_headers(record, error, subscription.group, due_ms, history)
+            if retry._lists_as_outage(error):  # so its next attempt counts, also if no other record comes by then
+                headers.append((AT_FAULT_HEADER, b"1"))
             if retry.keep_order:
                 retried_record = RetriedRecord(*record._replace(headers=headers))
                 retry_later = RetryLater(retried_record, retry.pause_s(attempt))

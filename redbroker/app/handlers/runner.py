@@ -17,13 +17,14 @@ import contextlib
 import logging
 import time
 from collections import Counter
-from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
 from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.hooks import Hook
 from redbroker.app.calls.labels import build_own_label, format_function_names
+from redbroker.app.calls.outages import DatabaseProbe, Outages
 from redbroker.app.calls.runner import Runner
 from redbroker.app.handlers.batch_executor import BatchExecutor
 from redbroker.app.handlers.batch_processor import BatchProcessor
@@ -31,9 +32,11 @@ from redbroker.app.handlers.commits import NO_OFFSET, SubscriptionCommits
 from redbroker.app.handlers.deleted_topics import DeletedTopics
 from redbroker.app.handlers.finished_retries import FinishedRetries
 from redbroker.app.handlers.group_start import GroupStart
-from redbroker.app.handlers.keyed_executor import KeyedExecutor
-from redbroker.app.handlers.ordered_executor import AHEAD_RECORDS_MAX, OrderedExecutor
+from redbroker.app.handlers.keyed_executor import AHEAD_RECORDS_MAX, KeyedExecutor
+from redbroker.app.handlers.ordered_executor import OrderedExecutor
+from redbroker.app.handlers.outage_waits import OutageWaits
 from redbroker.app.handlers.processor import RecordProcessor
+from redbroker.app.handlers.record_outages import RecordOutages
 from redbroker.app.handlers.skipped_events import SkippedEvents
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import History, parse_history
@@ -87,6 +90,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         redelivery_lock: asyncio.Lock,
         hooks: Sequence[Hook],
         restart_positions: dict[TopicPartition, OffsetAndMetadata],
+        create_database_probe: Callable[[], DatabaseProbe | None] = lambda: None,
     ) -> None:
         producer = instance.producer
         self.subscription = subscription
@@ -138,10 +142,18 @@ class SubscriptionRunner(Runner, RebalanceListener):
             failures=instance.failures,
             hooks=hooks,
         )
+        self.outages = Outages(self.name, self._clock, create_database_probe())
         processor_class = RecordProcessor if subscription.batch is None else BatchProcessor
         self.processor = processor_class(
-            subscription, self.consumer, commits=self.commits, sender=sender, chain=self._chain, buffer=self.buffer
+            subscription,
+            self.consumer,
+            commits=self.commits,
+            sender=sender,
+            chain=self._chain,
+            buffer=self.buffer,
+            outages=RecordOutages(subscription, self.outages),
         )
+        self._outage_waits = OutageWaits(subscription, self.processor, self.outages, self._resume)
         self.executor = self._make_executor()
         self._connect_executor(is_idempotent=producer.config.enable_idempotence)
         self._poll_records_max = max(self.consumer.config.max_poll_records, batch_size)
@@ -183,7 +195,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         concurrency = subscription.options["concurrency"] or max(CONCURRENCY, parallel)
         if isinstance(self.processor, BatchProcessor):
             return BatchExecutor(
-                self.processor.process_batch,
+                self._outage_waits.handle_batch,
                 size=batch_size,
                 wait_ms=subscription.batch_wait_ms or 0,
                 in_flight_max=in_flight_max,
@@ -194,7 +206,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             )
         if subscription.options["retry"].keep_order:
             return OrderedExecutor(
-                self.processor.process,
+                self._outage_waits.handle,
                 parallel=parallel,
                 in_flight_max=in_flight_max,
                 concurrency=concurrency,
@@ -204,7 +216,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
                 clock=self._clock,
             )
         return KeyedExecutor(
-            self.processor.process,
+            self._outage_waits.handle,
             parallel=parallel,
             in_flight_max=in_flight_max,
             concurrency=concurrency,
@@ -215,6 +227,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
     def _connect_executor(self, *, is_idempotent: bool) -> None:
         """Give the processor and the buffer what they need from the executor, which is created after them."""
         self.processor.key_guard.list_running = self.executor.list_running
+        self._outage_waits.executor = self.executor
+        if self.buffer is not None:  # results behind a record that waits for an outage must not stop the polls
+            self.buffer.get_committable_offsets = self._find_storable_offsets
         if isinstance(self.executor, OrderedExecutor):
             # No handler runs ahead of a result: if that cannot be stored, its record is retried before the next one.
             # And results behind a record that waits must not stop the polls, which serve all partitions.
@@ -225,6 +240,10 @@ class SubscriptionRunner(Runner, RebalanceListener):
         # Without idempotence, a repeated request could change the order of results that are sent concurrently.
         elif isinstance(self.executor, KeyedExecutor) and is_idempotent:
             self.processor.result_sender.start_next_handler = self.executor.release
+
+    def _find_storable_offsets(self) -> dict[TopicPartition, int] | None:
+        """Return the committable offsets while a record waits for an outage, and otherwise None."""
+        return self.executor.committable() if self._outage_waits.partitions else None
 
     @property
     def failure_message(self) -> str:
@@ -257,6 +276,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
             "skipped": counts.skipped + sum(self.consumer.skipped().values()),
             "unhandled": counts.unhandled,
             "inbox_skipped": counts.inbox_skipped,
+            "outage": self.outages.health(),
+            "outages": self.outages.count,
             **self._group_start.describe_wait(),
         }
 
@@ -270,9 +291,10 @@ class SubscriptionRunner(Runner, RebalanceListener):
         if self.executor.is_idle and not self.executor.held_back:
             return due_steps
         limit_s = max(STALLED_S, self.subscription.stuck_after_s)
+        waiting_partitions = self._outage_waits.partitions  # their outage is reported instead
         for partition, owned in self.commits.partitions.items():
             done_offset = max(owned.offset, done_offsets.get(partition, 0))
-            if done_offset < consumer.polled_to(partition):
+            if done_offset < consumer.polled_to(partition) and partition not in waiting_partitions:
                 reason = f"the record at offset {done_offset} is not done"
                 due_steps.append(DueStep("handle", str(partition), done_offset, reason, limit_s))
         return due_steps
@@ -316,6 +338,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             partitions = {TopicPartition(name, index) for index in range(topic.partitions)} - set(self.postponed)
             if not partitions <= self.consumer.assignment():
                 return False
+            partitions -= self._outage_waits.partitions & self.executor.full_partitions
             if not partitions:
                 continue
             end_offsets = await self.consumer.end_offsets(*partitions)
@@ -329,7 +352,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
         if not await self.has_started_all():
             return False
         has_unstored_results = self.buffer is not None and self.buffer.nbytes > 0
-        return self.executor.is_idle and not has_unstored_results
+        is_probe_due = self.executor.suspended_count > self.outages.count_resting()
+        return self.executor.is_idle and not is_probe_due and not has_unstored_results
 
     # --- reading and committing ----------------------------------------------------------------------------------
 
@@ -362,6 +386,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             offsets = await self.executor.close(self.subscription.drain_s)
         offsets = offsets | self.processor.stopped_at
         self._chain.close()
+        await self.outages.close()
         if self._supervisor.failure is not None and self.consumer.config.auto_offset_reset != "earliest":
             # A partition without a commit would begin at its end next time, and skip the records that have failed.
             offsets = self.commits.start_offsets(self._find_unread_offsets()) | offsets
@@ -663,7 +688,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
             if task := self.postponed.pop(partition, None):
                 task.cancel()
         with self._warn_of_interrupted():
-            return await self.executor.remove(partitions, drain_s)
+            offsets = await self.executor.remove(partitions, drain_s)
+        self._outage_waits.forget_partitions(partitions)
+        return offsets
 
     def _is_cancelled(self) -> bool:
         """Return whether the app has cancelled the current task: its partition is gone, or the subscription stops."""

@@ -237,7 +237,7 @@ class Instance:
         is_working = (self.is_connected or self.is_running) and self.failure is None
         late_start = self._sender.late_start
         send_stalls = [stall._asdict() for stall in self._sending_watch.stalls]
-        is_stalled = bool(send_stalls) or any(state.get("stalls") for state in states.values())
+        is_stalled = bool(send_stalls) or any(state.get("stalls") or state.get("outage") for state in states.values())
         health = {
             "healthy": is_working and all(state["state"] not in ("stuck", "rejected") for state in states.values()),
             "progressing": is_working and not is_stalled and late_start is None,
@@ -300,10 +300,10 @@ class Instance:
             self._check_result_keys()
             for queue in declared.queues.values():
                 await wait_for(queue.begin)
-            with contextlib.suppress(KafkaError):  # no reason to stop: the check only logs warnings
-                subscribed = []
+            subscribed = []
             for subscription in declared.subscriptions:
                 subscribed += [(subscription.topic.name, group) for group in subscription.group_names]
+            with contextlib.suppress(KafkaError):  # no reason to stop: the check only logs warnings
                 await warn_of_orphaned_retries(self.connection.engine, subscribed)
             self.on_prepared()
         sender.late_start = None
@@ -455,6 +455,7 @@ class Instance:
                 redelivery_lock=redelivery_lock,
                 hooks=declared.hooks.handler,
                 restart_positions={},
+                create_database_probe=declared.create_database_probe,
             )
             factories.append(make_runner)
         for queue, worker in self._workers:

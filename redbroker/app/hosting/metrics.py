@@ -22,7 +22,7 @@ from prometheus_client.metrics_core import Metric
 from prometheus_client.registry import Collector
 
 from redbroker.app.hosting.host import Host
-from redbroker.app.hosting.progress_metrics import build_progress_metrics, find_longest_stall_s
+from redbroker.app.hosting.progress_metrics import build_outage_metrics, build_progress_metrics, find_longest_stall_s
 from redbroker.app.jobs.reporter import DURATION_BOUNDS_S
 from redbroker.app.streams.metrics import build_stream_metrics
 from redbroker.base.background import get_running_loop_or_none
@@ -168,6 +168,7 @@ class AppMetrics(Collector):
             waiting,
             *build_subscription_metrics(subscriptions),
             *build_progress_metrics("redbroker_client", SUBSCRIPTION_LABELS, subscriptions),
+            *build_outage_metrics("redbroker_client", SUBSCRIPTION_LABELS, subscriptions),
             *build_progress_metrics("redbroker_streams", ("application",), streams),
             *build_function_metrics(health["queues"]),
             build_dropped_results_metric(health["queues"]),

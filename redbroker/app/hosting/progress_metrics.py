@@ -1,4 +1,4 @@
-"""Prometheus metrics for the `stalls` and `reruns` in the health of subscriptions, queues and streams."""
+"""Prometheus metrics for the `stalls`, `reruns` and outages in the health of subscriptions, queues and streams."""
 
 from __future__ import annotations
 
@@ -28,6 +28,20 @@ def build_progress_metrics(prefix: str, labels: tuple[str, ...], parts: Iterable
         for cause, count in health["reruns"].items():
             reruns.add_metric((*label_values, cause), count)
     return [stalled, reruns]
+
+
+def build_outage_metrics(prefix: str, labels: tuple[str, ...], parts: Iterable[Mapping[str, Any]]) -> list[Metric]:
+    """Return `PREFIX_outage_seconds` and `PREFIX_outages`. The health of each part has the values of the `labels`."""
+    duration = GaugeMetricFamily(
+        f"{prefix}_outage_seconds", "How long records or jobs have waited for an outage; 0 if none does.", labels=labels
+    )
+    count = CounterMetricFamily(f"{prefix}_outages", "Outages that records or jobs have waited for.", labels=labels)
+    for health in parts:
+        label_values = [health[label] for label in labels]
+        outage = health.get("outage")
+        duration.add_metric(label_values, outage["seconds"] if outage else 0.0)
+        count.add_metric(label_values, health.get("outages", 0))
+    return [duration, count]
 
 
 def find_longest_stall_s(stalls: Iterable[Mapping[str, Any]], step: Step) -> float:

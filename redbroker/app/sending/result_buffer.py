@@ -224,8 +224,8 @@ class ResultBuffer:
         self._stops: dict[TopicPartition, tuple[int, KafkaError]] = {}
         self._space_freed = asyncio.Event()
         self.finished = asyncio.Event()
-        self.get_committable_offsets: Callable[[], Mapping[TopicPartition, int]] | None = None
-        """If it is set, `nbytes` leaves out the results from these offsets on, and the executor limits them."""
+        self.get_committable_offsets: Callable[[], Mapping[TopicPartition, int] | None] | None = None
+        """If it returns offsets, `nbytes` leaves out the results from there on, and the executor limits them."""
 
     def begin(self, record: ConsumerRecord, origin: ConsumerRecord | History | None = None) -> Results:
         """Return new, empty results for an attempt at a record. Those of an earlier attempt are closed and discarded.
