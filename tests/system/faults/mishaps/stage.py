@@ -28,7 +28,7 @@ from tests.system.faults.versions import Version
 
 PROCESSES = {"orders": 1, "billing": 2, "shipping": 2, "mails": 1}
 ORDERS_PER_S = 10
-READY_S = 20.0
+READY_S = 45.0
 STOP_S = 40.0
 
 
