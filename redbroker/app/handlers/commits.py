@@ -66,7 +66,7 @@ DELIVERY_COMMIT_MS = 5_000
 class OwnedPartition:
     """What was committed for one partition since this member owns it."""
 
-    __slots__ = ("committed", "count_below_offset", "deliveries", "marked_batch_end", "marks", "offset")
+    __slots__ = ("committed", "count_below_offset", "deliveries", "is_closing", "marked_batch_end", "marks", "offset")
 
     def __init__(self, offset: int, deliveries: dict[int, int], count_below_offset: int) -> None:
         """Begin with what the previous owner has committed.
@@ -83,6 +83,7 @@ class OwnedPartition:
         self.marked_batch_end = max(batch_marks, default=NO_OFFSET)  # the last offset of an unfinished batch
         self.count_below_offset = count_below_offset
         self.committed: tuple[int, str] | None = None  # offset and metadata of this member's last commit
+        self.is_closing = False  # whether this member is giving the partition up
         self.marks: RecordMarks | None = None  # only if the previous member died, and single records may be marked
 
     def format_metadata(self, *, closing: bool) -> str:
@@ -320,13 +321,15 @@ class SubscriptionCommits:
                 for partition, offset in offsets.items()
                 if self.partitions.get(partition) is owned_before.get(partition)
             }
-            changes = self._collect_changes(offsets, closing, inherited)
+            for partition in self.partitions.keys() & closing:
+                self.partitions[partition].is_closing = True  # also for a periodic commit that follows
+            changes = self._collect_changes(offsets, inherited)
             if changes:
                 await self._store(changes, timeout_ms)
 
     def has_changes(self, offsets: Mapping[TopicPartition, int]) -> bool:
         """Advance the owned partitions to `offsets`, and return whether `commit` would store anything."""
-        return bool(self._collect_changes(offsets, closing=(), inherited={}))
+        return bool(self._collect_changes(offsets, inherited={}))
 
     async def _load_inherited_deliveries(self, timeout_ms: float) -> dict[TopicPartition, tuple[bool, dict[int, int]]]:
         """Return `_load_deliveries` of each partition whose commit a reset replaces before a record has arrived.
@@ -354,7 +357,6 @@ class SubscriptionCommits:
     def _collect_changes(
         self,
         offsets: Mapping[TopicPartition, int],
-        closing: Collection[TopicPartition],
         inherited: Mapping[TopicPartition, tuple[bool, dict[int, int]]],
     ) -> dict[TopicPartition, tuple[int, str]]:
         """Advance the owned partitions to `offsets`. Return offset and metadata of each one that needs a commit."""
@@ -374,7 +376,7 @@ class SubscriptionCommits:
             owned.offset = apply_resets(partition, done_offset)
             metadata = ""
             if self._counts_deliveries:
-                metadata = owned.format_metadata(closing=partition in closing)
+                metadata = owned.format_metadata(closing=owned.is_closing)
             metadata = self._add_skipped(metadata, partition, owned.offset)
             if owned.committed != (owned.offset, metadata):
                 changes[partition] = owned.offset, metadata

@@ -114,6 +114,17 @@ async def test_a_delivery_is_not_counted_after_a_commit_whose_reply_was_lost(
         assert (commit.offset, commit.metadata) == (1, "open")
 
 
+async def test_a_commit_after_the_closing_one_does_not_say_that_the_member_has_died(connection: Connection) -> None:
+    await connection.engine.topics.create("work", 1)
+    async with Consumer(storage=connection, group_id="g", enable_auto_commit=False) as consumer:
+        consumer.assign([WORK])
+        commits = SubscriptionCommits(consumer, dict, asyncio.Lock(), counts_deliveries=True)
+        await commits.start(WORK, 0)
+        await asyncio.gather(commits.commit({WORK: 1}, closing=[WORK]), commits.commit({WORK: 1}))
+        commit = (await consumer.committed())[WORK]
+        assert (commit.offset, commit.metadata) == (1, "")
+
+
 async def test_a_finished_record_is_not_counted_if_the_next_one_kills_the_member(connection: Connection) -> None:
     """Both records were in progress when a member died."""
     partitions = [TopicPartition("work", number) for number in range(2)]
