@@ -78,7 +78,11 @@ async def is_pending(engine: Engine, succession: Succession) -> bool:
     link = await engine.renames.find_link(succession.old, succession.topic)
     if link is not None and link.new == succession.new:
         return False
-    return await _has_read(engine, succession, await engine.groups.get(succession.old))
+    group = await engine.groups.get(succession.old)
+    if group is None:
+        return False
+    offsets = await _load_offsets(engine, succession.old, succession.topic)
+    return bool(offsets.commits) or _has_readers(group, succession.topic)
 
 
 async def take_over_group(engine: Engine, succession: Succession) -> int:
@@ -124,8 +128,6 @@ async def _needs_reservation(engine: Engine, succession: Succession) -> bool:
     if group is None:
         return False
     if succession.member_id not in group.members:
-        if not await _has_read(engine, succession, group):
-            return False
         await _require_consumer_group(engine, old, group)
     link = await engine.renames.find_link(old, topic)
     if link is None:
@@ -142,14 +144,6 @@ async def _needs_reservation(engine: Engine, succession: Succession) -> bool:
         f"formerly = {old!r} is wrong: another group continues its work in {topic} already. Fix: name that group, which"
         " was the last name of this one.",
     )
-
-
-async def _has_read(engine: Engine, succession: Succession, group: Group | None) -> bool:
-    """Return whether the old group has members or offsets in the topic."""
-    if group is None:
-        return False
-    offsets = await _load_offsets(engine, succession.old, succession.topic)
-    return bool(offsets.commits) or _has_readers(group, succession.topic)
 
 
 def _has_readers(group: Group, topic: str) -> bool:

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, TypedDict
 
 from redbroker.base.errors import KafkaError
+from redbroker.engine.groups.renames import is_copied
 from redbroker.machines.skipped_events import format_resend_command, read_ledgers
 
 if TYPE_CHECKING:
@@ -57,7 +58,8 @@ def build_ledger_rows(commits: Mapping[TopicPartition, Committed], request: Repo
 async def count_skipped(engine: Engine, request: ReportRequest) -> list[SkippedRow]:
     """Return a row for each topic and type that the requested group has skipped. Unexpected types come first."""
     commits = await engine.offsets.fetch(request.name)
-    ledgers = {key: ledger for key, ledger in read_ledgers(commits).items() if ledger.ranges or ledger.overflow}
+    # What a former name has as a copy is shown under the new name.
+    ledgers = {key: ledger for key, ledger in read_ledgers(commits).items() if not is_copied(commits[key])}
     topics = engine.topics.all()
     partitions = [key for key in ledgers if key.topic in topics and request.sees_topic(key.topic)]
     if not partitions:

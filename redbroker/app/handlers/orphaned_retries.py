@@ -58,13 +58,13 @@ async def warn_of_orphaned_retries(engine: ClientEngine, subscriptions: Collecti
             if unread_count:
                 log.warning(
                     "Group %r has %s of %s, and no member reads that topic. If the group was renamed, no service"
-                    " handles its retries. Fix: move them with `redbroker group rename %s NEW_NAME --retries-only`,"
-                    " or run the service with group=%r until they are handled.",
+                    " handles its retries. Fix: add formerly=%r beside its new name, or move them with"
+                    " `redbroker group rename %s NEW_NAME --retries-only`.",
                     group,
                     format_count(unread_count, "waiting retry record"),
                     source,
-                    shlex.quote(group),
                     group,
+                    shlex.quote(group),
                 )
 
 

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from redbroker.app.calls.supervisor import Supervisor
 from redbroker.app.calls.threads import install_context_executor
+from redbroker.app.declarations.name_collisions import check_names
 from redbroker.app.declarations.result_keys import check_result_keys
 from redbroker.app.declarations.typed_topic import DRAIN_S
 from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
@@ -173,6 +174,8 @@ class Instance:
             stack.callback(sender.calls.mark_stopped)
             if declared.topology.nodes and is_kafka(settings.storage_url) and not self.under_test:
                 raise SettingsError(NO_STREAMS)
+            if not only_sends:
+                check_names(declared, running_queues=[options.topic.name for options, _ in self._workers])
             if not (only_sends or self.under_test):
                 await stack.enter_async_context(self.forked())
             sender.schemas.start(settings, under_test=self.under_test)

@@ -23,6 +23,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.engine.groups.offsets import Commit, Offsets
 from redbroker.engine.groups.renames import Renames
 from redbroker.engine.interface import require_redis
+from tests.operations.skipped.test_resending import Shop
 from tests.support.apps import instance_of
 from tests.support.repetitions import seeds
 from tests.support.servers import Server
@@ -262,6 +263,50 @@ async def test_the_option_can_stay(
     assert not list_warnings(caplog)
 
 
+@pytest.mark.virtual_time
+async def test_a_name_without_offsets_is_held_back_too(valkey: Server) -> None:
+    service = Service(valkey.url)
+    async with service.build("old"):
+        await asyncio.sleep(1)
+    async with service.build("new", "old") as new:
+        await asyncio.sleep(1)
+        async with service.build("old"):
+            await service.send(new)
+            await asyncio.sleep(10)
+    service.check()
+
+
+@pytest.mark.virtual_time
+async def test_the_option_repairs_a_rename_without_it(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+    service = Service(valkey.url)
+    await service.run_once("old", failure_count=1)
+    async with service.build("new"):
+        await until(lambda: service.attempts[0] == [1, 1])
+    assert "add formerly='old' beside its new name" in caplog.text
+    caplog.clear()
+    async with service.build("new", "old"):
+        await asyncio.sleep(2 * BACKOFF_S)
+    assert service.attempts == {0: [1, 1, 2, 2]}
+    assert not list_warnings(caplog)
+
+
+@pytest.mark.virtual_time
+async def test_a_process_that_has_lost_its_reservation_stops(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(former_name, "RENEW_S", 100)  # as if the process were frozen
+    service = Service(valkey.url)
+    await service.run_once("old")
+    async with service.build("new", "old") as new:
+        await asyncio.sleep(1)
+        async with service.build("old"):
+            await until(lambda: new.health()["failure"], timeout_s=120)
+            assert "was away for too long" in new.health()["failure"]
+            await asyncio.sleep(5)
+            assert new.health()["subscriptions"][0]["state"] == "waiting"
+        await service.send(new)
+        await asyncio.sleep(10)
+    service.check()
+
+
 async def test_a_former_name_that_never_existed_has_no_effect(caplog: pytest.LogCaptureFixture) -> None:
     app = RedBroker()
     handled = []
@@ -365,3 +410,14 @@ def test_a_missing_permission_is_named_only_while_it_is_needed(teams: Teams) -> 
     teams.user("admin").out(advice.replace("add", "remove"), "--yes")
     asyncio.run(service.run_once("a.rents", "rents"))
     assert service.attempts == {0: [1], 2: [1], 3: [1]}
+
+
+def test_skipped_events_go_to_the_new_name(teams: Teams) -> None:
+    shop = Shop(teams, "events", group="old")
+    shop.send("added", "fee", "added")
+    shop.deploy(["added"])
+    shop.group = "new"
+    with shop.run(["added", "fee"], formerly="old"):
+        assert "fee" not in teams.redis.out("group describe old")
+        teams.redis.out("group resend-skipped new --yes")
+    assert shop.calls == [0, 2, 1]
