@@ -5,6 +5,9 @@
 A function is closed while `HELD_MAX` of its jobs are held and no call has succeeded since they failed. Its other jobs
 then stay in the queue, or go back there. After each failed probe, one of them may start as a scout: all held jobs may
 be faulty, and only another job can show that.
+
+A job that still fails as a probe after `HOLD_S` goes back, too. The process that gets the new jobs of a quiet queue
+may always be another one, and only that one can judge it. Or the outage may be that of this process alone.
 """
 
 from __future__ import annotations
@@ -18,6 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.app.calls.outages import Outages
 from redbroker.app.jobs.job import TryAgain
 from redbroker.app.jobs.reporter import build_job_key
+from redbroker.base.background import TaskSet
 
 if TYPE_CHECKING:
     from redbroker.app.calls.outage_rule import Call
@@ -29,6 +33,9 @@ if TYPE_CHECKING:
     from redbroker.client.clock import Clock
 
 HELD_MAX = 10
+HOLD_S = 60.0
+HANDOVER_S = 5.0
+"""For so long, a job that went back after `HOLD_S` keeps its outage open, because it may come here again."""
 DELAY_MS = 2_000
 DELAY_MS_MAX = 60_000
 """After this delay, a job that was put back is offered again."""
@@ -79,6 +86,9 @@ class JobOutages:
         # The held jobs of each function since whose failure no call has succeeded, the oldest first.
         self._unanswered: dict[str, list[LockedJob]] = {function: [] for function in functions}
         self._waiters: dict[LockedJob, asyncio.Task[None]] = {}
+        self._held_since_s: dict[LockedJob, float] = {}
+        self._handed_over: dict[LockedJob, str] = {}  # with their functions, for `HANDOVER_S`
+        self._handovers = TaskSet()
         self._wants_scout = set[str]()
         self._faulty_keys: dict[str, None] = {}  # of the jobs that were found to be at fault, the oldest first
         self._put_back_count = 0
@@ -126,6 +136,7 @@ class JobOutages:
             else:
                 self._unanswered[function].append(job)
             self.held[job] = function
+            self._held_since_s.setdefault(job, self._clock.now_s())
         elif retry._lists_as_outage(error):
             self._faulty_keys[key] = None
             if len(self._faulty_keys) > FAULTY_MAX:
@@ -164,7 +175,12 @@ class JobOutages:
         function = self.held[job]
         if self._is_stopping:
             job.finish("return")
-        if job.is_locked:
+        if job.is_locked and self._clock.now_s() - self._held_since_s[job] >= HOLD_S:
+            job.finish("return")
+            self._release(job)
+            self._handed_over[job] = function
+            self._handovers.start(self._end_handover(job))
+        elif job.is_locked:
             # As `job.task`, it is cancelled if the lock is lost.
             job.task = self._waiters[job] = asyncio.create_task(self._wait_for_turn(job), context=self._context.copy())
             job.task.add_done_callback(lambda waiter: self._end_wait(job, waiter))
@@ -176,6 +192,7 @@ class JobOutages:
     def return_all(self) -> None:
         """Return the held jobs to the queue, because the app stops. Those that run now follow when they fail."""
         self._is_stopping = True
+        self._handovers.cancel()
         for job in list(self._waiters):
             job.finish("return")
             self._forget(job)
@@ -194,8 +211,9 @@ class JobOutages:
     def list_outages(self) -> dict[str, dict[str, Any]]:
         """Return the oldest outage of each function that waits for one, in the form of `Outages.health`."""
         outages = {}
-        for function in set(self.held.values()):
-            jobs = [job for job, held_function in self.held.items() if held_function == function]
+        function_of = self.held | self._handed_over
+        for function in set(function_of.values()):
+            jobs = [job for job in function_of if function_of[job] == function]
             if outage := self.outages.health(jobs):
                 outages[function] = outage
         return outages
@@ -232,6 +250,11 @@ class JobOutages:
             job.finish("return")
             self._forget(job)
 
+    async def _end_handover(self, job: LockedJob) -> None:
+        await self._clock.sleep(HANDOVER_S)
+        del self._handed_over[job]
+        self.outages.forget(job)
+
     def _has_room(self, job: LockedJob) -> bool:
         return self.limiter is None or self.limiter.has_room_for(job)
 
@@ -253,12 +276,17 @@ class JobOutages:
         job.finish("return", delay_ms // DELAY_STEP_MS * DELAY_STEP_MS)
 
     def _forget(self, job: LockedJob) -> None:
+        self.outages.forget(job)
+        self._release(job)
+
+    def _release(self, job: LockedJob) -> None:
+        """Stop holding a job. `outages` still knows it."""
         function = self.held.pop(job)
+        del self._held_since_s[job]
         if job in self._unanswered[function]:
             self._unanswered[function].remove(job)
         if waiter := self._waiters.pop(job, None):
             waiter.cancel()
-        self.outages.forget(job)
         self._update(function)
 
     def _update(self, function: str) -> None:

@@ -1,0 +1,444 @@
+"""Jobs during an outage. The referee is the journal of a dependency that the test switches off and on."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import random
+from collections import Counter
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pytest
+import sqlalchemy
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from redbroker import Job, RedBroker, Retry, TryAgain, outbox_tables
+from redbroker.admin.reports import ReportRequest
+from redbroker.admin.reports.queues import load_snapshot
+from redbroker.app.jobs.job_outages import HELD_MAX, HOLD_S
+from tests.support.apps import instance_of
+from tests.support.engines import records_in
+from tests.support.postgres import Postgres
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+RETRY = Retry(attempts=3, outage_on=(ConnectionError,))
+RESUME_S = 5.0
+KINDS = pytest.mark.parametrize("kind", ["worker", "functions"])
+
+
+class Call(NamedTuple):
+    number: int
+    attempt: int
+    time_s: float
+    has_succeeded: bool
+
+
+class Bank:
+    """A dependency with a journal of its calls. It resets the connection for each negative number."""
+
+    def __init__(self, *, is_up: bool = False) -> None:
+        self.is_up = is_up
+        self.calls: list[Call] = []
+        self.others: list[int] = []
+
+    def charge(self, number: int, job: Job) -> int:
+        has_succeeded = self.is_up and number >= 0
+        self.calls.append(Call(number, job.attempt, now_s(), has_succeeded))
+        if not has_succeeded:
+            raise ConnectionError("no route to https://shop:hunter2@bank")
+        return number
+
+    @property
+    def charged(self) -> list[int]:
+        return sorted(call.number for call in self.calls if call.has_succeeded)
+
+    @property
+    def attempts(self) -> set[int]:
+        """The attempt numbers that the good jobs have seen."""
+        return {call.attempt for call in self.calls if call.number >= 0}
+
+
+class Service:
+    """An app whose queue has one worker, or the functions `charge` and `other`."""
+
+    def __init__(
+        self, url: str, bank: Bank, kind: str = "functions", of_function: dict[str, Any] | None = None, **of_queue: Any
+    ) -> None:
+        self.app = RedBroker(url)
+        of_queue = {"retry": RETRY, **of_queue}
+
+        async def charge(number: int, job: Job) -> int:
+            await asyncio.sleep(0.001)
+            return bank.charge(number, job)
+
+        async def other(number: int) -> None:
+            bank.others.append(number)
+
+        self.charge: Any
+        if kind == "worker":
+            concurrency = of_queue.pop("concurrency", 16)
+            self.charge = self.app.queue("work", value=int, **of_queue)
+            self.charge.worker(concurrency=concurrency)(charge)
+        else:
+            queue = self.app.queue("work", **of_queue)
+            self.charge = queue.function(**of_function or {})(charge)
+            self.other = queue.function(other)
+
+    async def send(self, numbers: Any) -> None:
+        for number in numbers:
+            await self.charge.send(number)
+
+    @property
+    def health(self) -> dict[str, Any]:
+        health: dict[str, Any] = self.app.health()["queues"][0]
+        return health
+
+    async def describe(self) -> Any:
+        return await load_snapshot(self.app.connection.engine, ReportRequest("work"))
+
+
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def end_outage(bank: Bank, count: int, timeout_s: float = 60) -> None:
+    """Switch the bank on. Check that work resumes soon, and that each job is done once, in its first attempt."""
+    bank.is_up = True
+    await until(lambda: bank.charged, RESUME_S)
+    await until(lambda: len(bank.charged) >= count, timeout_s)
+    assert bank.charged == list(range(count))
+    assert bank.attempts == {1}
+
+
+def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+@pytest.mark.virtual_time
+@KINDS
+async def test_jobs_wait_for_an_outage_with_few_calls_and_use_no_attempt(
+    valkey: Server, caplog: pytest.LogCaptureFixture, kind: str
+) -> None:
+    bank = Bank()
+    service = Service(valkey.url, bank, kind, lock="5s", retry=Retry(attempts=1, outage_on=(ConnectionError,)))
+    async with service.app:
+        await service.send(range(150))
+        await asyncio.sleep(10)
+        first_count = len(bank.calls)
+        assert first_count <= 16 + HELD_MAX + 2 * 8
+        await asyncio.sleep(60)
+        assert len(bank.calls) - first_count <= 2 * 16, "a probe and a scout every four seconds"
+        assert service.health["outage"]["seconds"] == pytest.approx(70, abs=3)
+        [outage] = (await service.describe())["outages"]
+        assert outage["function"].endswith("charge")
+        assert outage["reason"].startswith("ConnectionError: no route to https://***@bank")
+
+        await end_outage(bank, 150)
+        await asyncio.sleep(1)
+        assert (await service.describe())["outages"] == []
+        health = service.health
+    assert (health["outage"], health["outages"], health["retried"], health["dead"]) == (None, 1, 0, 0)
+    assert not any(health["reruns"].values()), "no lock is lost"
+    assert len(list_warnings(caplog)) == 3, "its beginning, one reminder, and its end"
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("concurrency", [1, 16])
+async def test_other_functions_go_on_and_do_not_end_the_outage(valkey: Server, concurrency: int) -> None:
+    bank = Bank()
+    service = Service(valkey.url, bank, concurrency=concurrency)
+    async with service.app:
+        await service.send(range(100))
+        for number in range(20):
+            await service.other.send(number)
+            await until(lambda number=number: number in bank.others, 1)  # type: ignore[misc]
+            await asyncio.sleep(1)
+        assert len(bank.calls) < 60
+        assert service.health["outages"] == 1
+        await end_outage(bank, 100)
+
+
+@pytest.mark.virtual_time
+@KINDS
+@pytest.mark.parametrize(("concurrency", "faulty_count"), [(1, 1), (1, HELD_MAX + 2), (16, 1), (16, 20)])
+async def test_jobs_that_fail_while_others_succeed_use_their_attempts(
+    valkey: Server, kind: str, concurrency: int, faulty_count: int
+) -> None:
+    bank = Bank(is_up=True)
+    service = Service(valkey.url, bank, kind, concurrency=concurrency, partitions=1)
+    async with service.app:
+        await service.send(range(-faulty_count, 0))
+        for number in range(30):
+            await service.send([number])
+            await asyncio.sleep(1)
+        await until(lambda: service.health["dead"] == faulty_count, 30)
+        assert await records_in(service.app.connection.engine, "work.dlq") == faulty_count
+        assert service.health["outage"] is None
+    assert bank.charged == list(range(30))
+    assert bank.attempts == {1}
+    assert {call.attempt for call in bank.calls if call.number == -1} == {1, 2, 3}
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("scope", ["queue", "function"])
+@pytest.mark.parametrize("limit", [{"rate": "1/10s"}, {"max_running": 1}], ids=str)
+async def test_limits_hold_and_a_faulty_job_does_not_get_all_permits(
+    valkey: Server, scope: str, limit: dict[str, Any]
+) -> None:
+    bank = Bank()
+    if scope == "queue":
+        service = Service(valkey.url, bank, partitions=1, **limit)
+    else:
+        service = Service(valkey.url, bank, of_function=limit, partitions=1)
+    async with service.app:
+        await service.send(range(-1, 15))
+        await asyncio.sleep(200 if "rate" in limit else 20)
+        bank.is_up = True
+        await until(lambda: len(bank.charged) == 15 and service.health["dead"] == 1, 400)
+    assert bank.charged == list(range(15))
+    assert bank.attempts == {1}
+    if "rate" in limit:
+        assert min(later.time_s - call.time_s for call, later in zip(bank.calls, bank.calls[1:], strict=False)) > 9
+
+
+@pytest.mark.virtual_time
+@KINDS
+async def test_a_stop_is_prompt_and_the_next_process_begins_with_the_first_attempt(valkey: Server, kind: str) -> None:
+    bank = Bank()
+    for restart in range(5):
+        service = Service(valkey.url, bank, kind)
+        async with service.app:
+            if restart == 0:
+                await service.send(range(50))
+            await asyncio.sleep(7.3)
+            stop_s = now_s()
+        assert now_s() - stop_s < 1
+    async with Service(valkey.url, bank, kind).app:
+        await end_outage(bank, 50, timeout_s=RESUME_S)
+
+
+@pytest.mark.virtual_time
+@KINDS
+async def test_a_process_that_alone_has_an_outage_leaves_the_jobs_to_another(valkey: Server, kind: str) -> None:
+    broken = Service(valkey.url, Bank(), kind)
+    bank = Bank(is_up=True)
+    async with broken.app:
+        await broken.send(range(100))
+        await asyncio.sleep(10)
+        async with Service(valkey.url, bank, kind).app:
+            await until(lambda: len(bank.charged) >= 100 - HELD_MAX, 10)
+    assert bank.attempts == {1}
+
+
+@pytest.mark.virtual_time
+async def test_a_lone_job_is_offered_to_others_and_its_outage_stays_the_same(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    bank = Bank()
+    service = Service(valkey.url, bank, "worker")
+    async with service.app:
+        await service.send([0])
+        await asyncio.sleep(HOLD_S + 20)
+        [outage] = (await service.describe())["outages"]
+        assert outage["duration_s"] == pytest.approx(HOLD_S + 20, abs=1)
+        assert len(list_warnings(caplog)) == 2, "its beginning, and one reminder"
+        await instance_of(service.app).jobs[0].pause(True)  # the other process is faster
+        other_bank = Bank(is_up=True)
+        async with Service(valkey.url, other_bank, "worker").app:
+            await until(lambda: other_bank.charged, HOLD_S)
+            await until(lambda: service.health["outage"] is None, 10)
+    assert bank.attempts == other_bank.attempts == {1}
+
+
+@pytest.mark.virtual_time
+async def test_held_jobs_keep_their_status_their_unique_key_and_their_result(valkey: Server) -> None:
+    bank = Bank()
+    service = Service(valkey.url, bank, of_function={"result": True})
+    async with service.app:
+        jobs = [await service.charge.options(unique=f"key-{number}").send(number) for number in range(30)]
+        await asyncio.sleep(11)
+        assert {(await job.status()).state for job in jobs} == {"waiting"}
+        called = bank.calls[-1].number
+        assert await jobs[called].cancel()
+        untried = max(set(range(30)) - {call.number for call in bank.calls})
+        assert (await service.charge.options(unique=f"key-{untried}").send(untried)).id == jobs[untried].id
+        bank.is_up = True
+        others = [number for number in range(30) if number != called]
+        assert [await jobs[number].result(30) for number in others] == others
+        await asyncio.sleep(5)
+        assert (await jobs[called].status()).state == "cancelled"
+        assert (await service.describe())["lag"] == 0
+    assert bank.charged == others
+    assert bank.attempts == {1}
+
+
+@pytest.mark.virtual_time
+async def test_try_again_and_errors_that_are_not_listed_use_attempts(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("work", value=str, retry=RETRY)
+
+    @queue.worker
+    async def work(kind: str) -> None:
+        if kind == "other":
+            raise ValueError(kind)
+        raise TryAgain("1s") from ConnectionError()
+
+    async with app:
+        await queue.send("other")
+        await queue.send("again")
+        await until(lambda: app.health()["queues"][0]["dead"] == 2, 10)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("seed", range(4))
+async def test_no_good_job_is_lost_or_buried_in_random_outages(valkey: Server, seed: int) -> None:
+    chance = random.Random(seed)
+    bank = Bank(is_up=True)
+    kind = chance.choice(["worker", "functions"])
+    services = [Service(valkey.url, bank, kind, concurrency=chance.choice([1, 4, 16])) for _ in range(2)]
+    async with services[0].app, services[1].app:
+        for number in range(120):
+            await services[0].send([-number - 1, number] if number % 30 == 0 else [number])
+            if chance.random() < 0.1:
+                bank.is_up = not bank.is_up
+            await asyncio.sleep(chance.choice([0, 0, 0.1, 3]))
+        bank.is_up = True
+        await until(lambda: len(bank.charged) >= 120, 30)
+        count = 120
+        while sum(service.health["dead"] for service in services) < 4:  # only successes show that a job is faulty
+            assert count < 220
+            await services[0].send([count])
+            count += 1
+            await asyncio.sleep(3)
+    assert bank.charged == list(range(count))
+
+
+@KINDS
+@pytest.mark.parametrize("lock", ["2s", "1m"])
+async def test_an_outage_passes_on_the_clock_of_a_test(kind: str, lock: str) -> None:
+    bank = Bank()
+    service = Service("redis://127.0.0.1:1", bank, kind, lock=lock)
+    async with service.app.test() as t:
+        await service.send(range(40))
+        await t.settle()
+        await t.advance(40)
+        assert service.health["outage"]["seconds"] == 40
+        bank.is_up = True
+        await t.advance(RESUME_S + 2)
+        assert bank.charged == list(range(40))
+        assert bank.attempts == {1}
+        assert not await t.records("work.dlq")
+
+
+async def test_a_schedule_goes_on_during_an_outage() -> None:
+    app = RedBroker()
+    attempts = Counter[int]()
+    is_up = False
+
+    @app.queue("work", retry=RETRY).function(every="2s")
+    async def tick(job: Job) -> None:
+        if not is_up:
+            raise ConnectionError
+        attempts[job.attempt] += 1
+
+    async with app.test() as t:
+        await t.advance(40)
+        is_up = True
+        await t.advance(10)
+        caught_up_count = attempts[1]
+        assert caught_up_count > HELD_MAX
+        await t.advance(10)
+    assert attempts == {1: caught_up_count + 5}
+
+
+@pytest.mark.parametrize("own_process", [False, True])
+async def test_a_synchronous_function_waits_for_an_outage(valkey: Server, tmp_path: Path, own_process: bool) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("work", concurrency=2, retry=Retry(attempts=1, outage_on=(FileNotFoundError,)))
+
+    @queue.function(own_process=own_process, result=True)
+    def read(job: Job) -> str:
+        return f"{(tmp_path / 'mounted').read_text()} in attempt {job.attempt}"
+
+    async with app:
+        jobs = [await read.send() for _ in range(3)]
+        await until(lambda: app.health()["queues"][0]["outage"])
+        (tmp_path / "new").write_text("read")
+        (tmp_path / "new").rename(tmp_path / "mounted")
+        assert [await job.result(30) for job in jobs] == ["read in attempt 1"] * 3
+
+
+@pytest.fixture
+def own_postgres() -> Iterator[Postgres]:
+    with Postgres() as postgres:
+        yield postgres
+
+
+def declare_booking(app: RedBroker, url: str, note_call: Callable[[Job], None]) -> tuple[Any, Any]:
+    """Return a job function that inserts its number within the inbox, and its engine."""
+    queue = app.queue("work", retry=Retry(attempts=1))
+    insert = sqlalchemy.text("INSERT INTO bookings VALUES (:number)")
+    if "asyncpg" in url:
+        async_engine = create_async_engine(url)
+        async_inbox = app.inbox(async_engine)
+
+        @queue.function
+        async def book_async(number: int, job: Job) -> None:
+            note_call(job)
+            async with async_engine.begin() as db:
+                if await async_inbox.is_new(db, job):
+                    await db.execute(insert, {"number": number})
+
+        return book_async, async_engine
+    engine = sqlalchemy.create_engine(url)
+    inbox = app.inbox(engine)
+
+    @queue.function
+    def book(number: int, job: Job) -> None:
+        note_call(job)
+        with engine.begin() as db:
+            if inbox.is_new(db, job):
+                db.execute(insert, {"number": number})
+
+    return book, engine
+
+
+@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+async def test_jobs_wait_for_the_database_of_an_inbox_without_an_option(
+    valkey: Server, own_postgres: Postgres, driver: str
+) -> None:
+    url = own_postgres.new_database(driver)
+    referee = sqlalchemy.create_engine(url.replace(driver, "psycopg"), poolclass=sqlalchemy.NullPool)
+    with referee.begin() as db:
+        db.exec_driver_sql("CREATE TABLE bookings (number int)")
+        metadata = sqlalchemy.MetaData()
+        outbox_tables(metadata)
+        metadata.create_all(db)
+    app = RedBroker(valkey.url)
+    attempts: list[int] = []
+    book, engine = declare_booking(app, url, lambda job: attempts.append(job.attempt))
+
+    def get_health() -> Any:
+        return app.health()["queues"][0]
+
+    async with app:
+        for number in range(20):
+            await book.send(number)
+        await until(lambda: get_health()["handled"] == 20)
+        await asyncio.to_thread(own_postgres.stop)
+        for number in range(20, 200):
+            await book.send(number)
+        await until(lambda: get_health()["outage"] and get_health()["outage"]["seconds"] > 1)
+        assert len(attempts) - 20 <= 16 + HELD_MAX
+        await asyncio.to_thread(own_postgres.start)
+        await until(lambda: get_health()["handled"] + get_health()["dead"] == 200)
+        assert get_health()["outage"] is None
+    disposal = engine.dispose()
+    if disposal is not None:
+        await disposal
+    with referee.connect() as db:
+        assert sorted(db.exec_driver_sql("SELECT number FROM bookings").scalars()) == list(range(200))
+    assert set(attempts) == {1}
