@@ -7,8 +7,9 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.admin.groups import load_snapshot
+from redbroker.admin.moments import format_time
 from redbroker.admin.reports.groups import BACKLOG_KEYS, GroupSnapshot, MemberRow
-from redbroker.admin.reports.outages import describe_outage
+from redbroker.admin.reports.outages import OutageRow
 from redbroker.admin.services import list_processes
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
@@ -45,6 +46,14 @@ def format_headline(group: GroupSnapshot) -> str:
     if group["coordinator"]:
         parts.append(f"coordinator {group['coordinator']}")
     return "  ".join(parts)
+
+
+def describe_outage(outage: OutageRow) -> str:
+    """Return a line such as `book waits for an outage since 2026-01-31 12:00:00 (38 s), in 2 processes: OSError`."""
+    since = f"{format_time(outage['since_ms'])} ({format_duration(outage['duration_s'])})"
+    member_count = len(outage["members"])
+    processes = "1 process" if member_count == 1 else f"{member_count:,} processes"
+    return f"{outage['function']} waits for an outage since {since}, in {processes}: {outage['reason']}"
 
 
 def render(group: GroupSnapshot, history: Sequence[str] = ()) -> RenderableType:

@@ -336,8 +336,8 @@ def render_summary(rows: Sequence[QueueRow]) -> RenderableType:
     from rich.console import Group as Lines
     from rich.text import Text
 
-    from redbroker.admin.reports.outages import describe_outage
     from redbroker.admin.reports.queues import NUMBER_KEYS
+    from redbroker.cli.group_view import describe_outage
 
     if not rows:
         return NO_QUEUES

@@ -6,10 +6,8 @@ import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, TypedDict
 
-from redbroker.admin.moments import format_time
 from redbroker.engine.groups.outage_reports import ReportedOutage, load_outages
 from redbroker.machines.reconciliation import get_label
-from redbroker.operations.wording import format_duration
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -49,11 +47,3 @@ async def load_outage_rows(engine: Engine, name: str, group: Group) -> list[Outa
             }
         )
     return sorted(rows, key=lambda row: row["since_ms"])
-
-
-def describe_outage(outage: OutageRow) -> str:
-    """Return a line such as `book waits for an outage since 2026-01-31 12:00:00 (38 s), in 2 processes: OSError`."""
-    since = f"{format_time(outage['since_ms'])} ({format_duration(outage['duration_s'])})"
-    member_count = len(outage["members"])
-    processes = "1 process" if member_count == 1 else f"{member_count:,} processes"
-    return f"{outage['function']} waits for an outage since {since}, in {processes}: {outage['reason']}"

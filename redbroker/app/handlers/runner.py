@@ -24,6 +24,7 @@ from typing import Any
 from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.hooks import Hook
 from redbroker.app.calls.labels import build_own_label, format_function_names
+from redbroker.app.calls.outage_reporter import OutageReporter
 from redbroker.app.calls.outages import DatabaseProbe, Outages
 from redbroker.app.calls.runner import Runner
 from redbroker.app.handlers.batch_executor import BatchExecutor
@@ -55,6 +56,7 @@ from redbroker.client.consumer.health import measure_oldest_s
 from redbroker.client.consumer.transactions import PARTITION_LOST_ERRORS, MemberTransactions
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
+from redbroker.engine.groups.outage_reports import ReportedOutage
 
 log = logging.getLogger(get_earlier_logger_name(__name__))
 
@@ -109,8 +111,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self._idle_partitions: set[TopicPartition] = set()
         """Assigned partitions of which the executor has not got a record yet."""
         self.consumer = self._make_consumer(settings)
-        handler_names = format_function_names(subscription.functions.values())
-        self.consumer._label = build_own_label(instance.service_name, handler_names)
+        self._handler_names = format_function_names(subscription.functions.values())
+        self.consumer._label = build_own_label(instance.service_name, self._handler_names)
         super().__init__(self.consumer)
         self.buffer: ResultBuffer | None = None
         """The results that wait for a transaction, with `exactly_once`."""
@@ -143,6 +145,13 @@ class SubscriptionRunner(Runner, RebalanceListener):
             hooks=hooks,
         )
         self.outages = Outages(self.name, self._clock, create_database_probe())
+        self._outage_reporter = OutageReporter(
+            self._connection.engine,
+            subscription.group,
+            get_member_id=lambda: self.consumer.membership.member_id if self.consumer.membership else None,
+            list_outages=self._list_outages,
+        )
+        self.outages.on_change = self._outage_reporter.wake
         processor_class = RecordProcessor if subscription.batch is None else BatchProcessor
         self.processor = processor_class(
             subscription,
@@ -281,6 +290,11 @@ class SubscriptionRunner(Runner, RebalanceListener):
             **self._group_start.describe_wait(),
         }
 
+    def _list_outages(self) -> list[ReportedOutage]:
+        """Return the oldest outage that records wait for, if there is one, for operators."""
+        outage = self.outages.health()
+        return [] if outage is None else [ReportedOutage(self._handler_names, outage["since_ms"], outage["reason"])]
+
     def list_due_steps(self) -> list[DueStep]:
         """Return the due steps of the consumer, the commits of finished records, and the records that are not done."""
         consumer = self.consumer
@@ -375,6 +389,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             self.executor.wait_for_failure(),
             self._finished_retries.run(),
             self._deleted_topics.run(),
+            self._outage_reporter.run(),
             *self._group_start.list_watches(),
         )
         return [self._supervisor.start(loop) for loop in loops]
