@@ -287,7 +287,7 @@ class HasMetadata(Protocol):
 def read_ledgers(commits: Mapping[TopicPartition, HasMetadata]) -> dict[TopicPartition, Ledger]:
     """Return what a group has skipped and not got since, by partition, from all its commits.
 
-    Whoever gives the offsets to another group, or moves them, commits `ledger.encode()` as their metadata.
+    A seek or a rename commits `ledger.encode()` as the metadata of the new offsets.
     """
     ledgers = {partition: parse_ledger(commit.metadata) for partition, commit in commits.items()}
     cursors = collect_cursors(ledgers.values())

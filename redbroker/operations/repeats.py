@@ -139,6 +139,8 @@ def _judge_rerun(copy: Copy, outcome: Outcome, evidence: Evidence) -> Findings:
     findings = Findings([f"In the group {group}, the state of {copy.position} is: {outcome.state}."])
     if outcome.detail:
         findings.notes.append(outcome.detail)
+    if outcome.resend_command:
+        findings.notes.append(f"After a rerun, it still counts as skipped. Better use `{outcome.resend_command}`.")
     letter = outcome.dead_letter
     is_open = letter is not None and evidence.letter_states[letter] == "open"
     if is_open and outcome.repair == "rerun":

@@ -89,6 +89,7 @@ def test_a_trace_shows_the_group_that_has_failed_and_its_command_repairs_it(stor
         "error": "ValueError: no address",
         "detail": None,
         "repair_warning": None,
+        "resend_command": None,
         "due_ms": None,
         "retry": None,
         "dead_letter": {"topic": "orders.dlq", "partition": 0, "offset": 0},

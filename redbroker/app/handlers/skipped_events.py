@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 LOAD_S = 5.0
-NOBODY = b"\0"
+NO_GROUP = b"\0"
 """As the group in the headers of a copy, it makes the processor pass over the copy, as it does for other groups."""
 
 
@@ -124,7 +124,7 @@ class SkippedEvents:
             owned.encoded = owned.ledger.encode()
 
     async def screen(self, record: ConsumerRecord) -> ConsumerRecord:
-        """Return a record of a retry topic. If it is a copy that must not be handled, it is returned as one for nobody.
+        """Return a record of a retry topic. If it is a copy that must not be handled, its headers lose the group.
 
         Call this in the order of the offsets. A copy that is not taken loses nothing: its event still counts as
         skipped, and can be resent.
@@ -133,7 +133,7 @@ class SkippedEvents:
         if ticket is None or await self._take(record, ticket):
             return record
         group_header = HEADER_PREFIX + "group"
-        headers = [(name, NOBODY if name == group_header else value) for name, value in record.headers]
+        headers = [(name, NO_GROUP if name == group_header else value) for name, value in record.headers]
         return record._replace(headers=headers)
 
     # --- inside --------------------------------------------------------------------------------------------------

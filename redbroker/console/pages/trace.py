@@ -43,6 +43,7 @@ URL_CHARS_MAX = 14_000
 """The HTTP server rejects a request whose head has more than 16 KiB. That is enough for about 1,000 partitions."""
 VERDICT_WORDS: dict[State, str] = {
     "dead": "Failed in",
+    "skipped": "Skipped by",
     "retrying": "Retrying in",
     "waiting": "Waiting for",
     "unknown": "Not known for",
@@ -144,13 +145,15 @@ def find_verdict(lines: Sequence[Line], *, is_complete: bool) -> Verdict | None:
     """Return the groups that have failed, or else those that retry, or else those that wait.
 
     Without any, return the next state that is not "done". Return "done" if no line is missing and all groups are done.
-    Otherwise, return None.
+    Otherwise, return None. A group that has skipped a declared type counts as done.
     """
+    outcomes = [outcome for line in lines for outcome in line.outcomes]
+    open_outcomes = [outcome for outcome in outcomes if outcome.state != "done" and not outcome.is_declared]
     for state in VERDICT_WORDS:
-        groups = {outcome.group for line in lines for outcome in line.outcomes if outcome.state == state}
+        groups = {outcome.group for outcome in open_outcomes if outcome.state == state}
         if groups:
             return Verdict(state, sorted(groups))
-    if is_complete and list(count_states(lines)) == ["done"]:
+    if is_complete and outcomes:
         return Verdict("done", groups=[])
     return None
 

@@ -94,8 +94,13 @@ class Outcome:
     """Whether the group has handled the record since its open dead letter. Then offer to dismiss, and no `repair`."""
     resend_command: str = ""
     """The command that gives a skipped record to its group, once that has a handler."""
-    is_unexpected: bool = False
-    """Whether the record was skipped because the service did not know its type."""
+    is_declared: bool = False
+    """Whether the service has a class for the type of a skipped record. Then skipping it is ordinary."""
+
+    @property
+    def is_unexpected(self) -> bool:
+        """Whether the record was skipped because the service did not know its type."""
+        return self.state == "skipped" and not self.is_declared
 
 
 @dataclass(frozen=True, slots=True)

@@ -47,7 +47,7 @@ async def _describe_skip(record_types: RecordTypes, progress: GroupProgress, cop
             "skipped",
             detail=detail,
             resend_command=command,
-            is_unexpected=not skipped.is_declared,
+            is_declared=skipped.is_declared,
         )
     overflow = ledger.overflow
     if overflow and overflow.start <= copy.position.offset < overflow.end:

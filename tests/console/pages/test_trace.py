@@ -300,6 +300,13 @@ def test_each_state_gives_a_verdict(state: State) -> None:
     assert trace.find_verdict([line], is_complete=True) == (state, ["shipping"])
 
 
+def test_skipping_a_declared_type_is_no_finding() -> None:
+    position = RecordPosition("orders", 0, 0)
+    outcomes = (Outcome("billing", "done"), Outcome("shipping", "skipped", is_declared=True))
+    line = Line(position, Record(0, PLACED_MS, b"7", b"placed", []), position, PLACED_MS, outcomes)
+    assert trace.find_verdict([line], is_complete=True) == ("done", [])
+
+
 def test_a_message_leads_to_the_trace_of_its_key(site: Site) -> None:
     site.run(fill)
     assert "Trace this key" not in site.text("/topics/notes/messages/0/0")

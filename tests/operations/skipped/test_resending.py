@@ -172,6 +172,7 @@ def test_the_command_in_the_log_repairs_a_sender_that_was_deployed_first(
     assert warning.endswith(command)
     assert f"  {command}" in teams.redis("group describe", shop.group).lines
     assert command in teams.redis.out("trace first-1")
+    assert command in teams.redis("group rerun --dry-run", shop.group, "first:0:1").err
     assert "send 3 skipped events" in teams.redis.out("group resend-skipped --dry-run", shop.group)
     assert "--yes" in teams.redis.error("group resend-skipped", shop.group)
 
@@ -197,6 +198,8 @@ def test_a_declared_type_is_sent_only_by_its_name(teams: Teams) -> None:
     with running_console(teams.storage.url) as site:
         page = site.text(f"/group?name={shop.group}")
         assert "has skipped 1 event of a type" in page
+        assert f"Skipped by {shop.group}" in site.text("/trace?value=declared-1")
+        assert "All groups are done" in site.text("/trace?value=declared-0")
         assert f"fee 2 no handler {rows[1]['command']}" in page
     with shop.run(["added", "fee", "tip"]):
         result = teams.redis("group resend-skipped --yes", shop.group)
