@@ -522,11 +522,12 @@ class RedBroker(StreamSources, EarlierAttributes):
         """Return the state of the app for a probe, as a dictionary. It sends no request.
 
         healthy        whether the app runs, no part has failed or is stuck, and no stream has its commits rejected
-        progressing    whether the app runs, and no part of it has failed, waits or has `stalls`
+        progressing    whether the app runs, and no part of it has failed, waits, or has `stalls` or an `outage`
         failure        the message of the error that has stopped a part of the app, or None
         waiting        the `seconds` and the `reason` while an app with an outbox runs but has not connected, or None
         sending        the `stalls` of the records that the app sends
-        subscriptions  a dictionary for each subscription, with its state, lag, counts, `stalls` and `reruns`
+        subscriptions  a dictionary for each subscription, with its state, lag, counts, `stalls` and `reruns`. While
+                       records wait for an outage, `outage` has its `since_ms`, `seconds` and `reason`
         queues         a dictionary for each queue whose jobs this process runs
         streams        the state of the streams, or None
         schema_waits   why records wait for the schema registry, by topic
