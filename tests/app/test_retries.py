@@ -150,3 +150,22 @@ def test_a_retry_that_was_pickled_without_keep_order_loads() -> None:
     subclassed.__setstate__([3, "exp", 1.0, 300.0, 2.0, (Exception,), 0.5])
     assert subclassed == RetryWithJitter(attempts=3, jitter_s=0.5)
     assert pickle.loads(pickle.dumps(Retry(keep_order=True))).keep_order
+
+
+def test_a_retry_that_was_pickled_without_outage_on_loads() -> None:
+    subclassed = RetryWithJitter.__new__(RetryWithJitter)
+    subclassed.__setstate__([3, "exp", 1.0, 300.0, 2.0, (Exception,), True, 0.5])
+    assert subclassed == RetryWithJitter(attempts=3, keep_order=True, jitter_s=0.5)
+    assert pickle.loads(pickle.dumps(Retry(outage_on=(OSError,)))).outage_on == (OSError,)
+
+
+def test_outage_on_matches_subclasses_causes_and_members_of_groups() -> None:
+    retry = Retry(outage_on=(ConnectionError,))
+    wrapped = RuntimeError()
+    wrapped.__context__ = ConnectionResetError()
+    wrapped.__context__.__context__ = wrapped
+    assert retry._lists_as_outage(ExceptionGroup("", [ValueError(), wrapped]))
+    wrapped.__cause__ = None  # as `raise … from None` does
+    assert not retry._lists_as_outage(wrapped)
+    with pytest.raises(ValueError, match=r"outage_on = .* is wrong"):
+        Retry(outage_on=[ConnectionError])  # type: ignore[arg-type]

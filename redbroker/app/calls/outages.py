@@ -130,7 +130,8 @@ class Dependency:
         """Wait until `work` may run again. Return True if it runs as a probe, and False if the outage seems over."""
         if self.rule.should_run_now(work):
             return False
-        turn = self.waiting[work] = asyncio.get_running_loop().create_future()
+        turn: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self.waiting[work] = turn
         if self.timer is None:
             self._set_due_time()
             self.timer = asyncio.create_task(self._probe_regularly())

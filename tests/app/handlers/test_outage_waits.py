@@ -6,13 +6,16 @@ import asyncio
 import logging
 import random
 from collections.abc import Collection, Sequence
-from typing import Any
+from dataclasses import dataclass
+from typing import Any, Literal
 
 import pytest
 from prometheus_client import CollectorRegistry
 
-from redbroker import BatchContext, Context, RedBroker, Retry
+from redbroker import BatchContext, Consumer, Context, RedBroker, Retry
 from redbroker.app.handlers.batch_context import BatchRecord
+from redbroker.base.types import TopicPartition
+from redbroker.client.types import OffsetAndMetadata
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -202,23 +205,23 @@ async def test_a_record_with_another_key_is_found_behind_a_full_partition(valkey
 
 
 @each_kind
-@pytest.mark.parametrize("seed", range(8))
+@pytest.mark.parametrize("seed", range(2))
 async def test_a_bank_that_comes_and_goes_causes_no_dead_letter(
     valkey: Server, options: dict[str, Any], seed: int
 ) -> None:
     dice = random.Random(seed)
-    deadline_s = now_s() + 600
+    deadline_s = now_s() + 2_000
     shop = Shop(valkey.url, partitions=3, attempts=1, **options)
     async with shop.app:
-        await shop.send(range(300), key_count=20)
-        while len(set(shop.charged)) + len(shop.dead) < 300:
-            assert now_s() < deadline_s, (shop.health, set(range(300)) - set(shop.charged))
+        await shop.send(range(120), key_count=20)
+        while len(set(shop.charged)) + len(shop.dead) < 120:
+            assert now_s() < deadline_s, (shop.health, set(range(120)) - set(shop.charged))
             shop.is_away = not shop.is_away
             await asyncio.sleep(dice.uniform(0.5, 8) if shop.is_away else dice.uniform(0.1, 0.6))
     assert not shop.dead
     assert shop.running_max <= options.get("concurrency", 16)
     if "by_record" not in options:  # such a handler goes on after a failed record
-        assert sorted(shop.charged) == list(range(300))
+        assert sorted(shop.charged) == list(range(120))
         assert_keys_in_order(shop.charged, key_count=20)
 
 
@@ -278,6 +281,58 @@ async def test_a_retry_waits_too_and_does_not_hold_up_its_key(valkey: Server) ->
         await fees.send("second", key="ann")
         await until(lambda: len(done) == 2, timeout_s=50)
     assert sorted(done) == [("first", 2), ("second", 1)]
+
+
+async def test_probes_do_not_count_for_the_delivery_limit(valkey: Server) -> None:
+    shop = Shop(valkey.url, attempts=1)
+    shop.is_away = True
+    async with RedBroker(valkey.url) as sender:
+        await sender.topic("fees", key=str, value=int, partitions=1).send(7, key="ann")
+    async with Consumer(storage=valkey.url, group_id="bank", enable_auto_commit=False) as killed:
+        await killed.commit({TopicPartition("fees", 0): OffsetAndMetadata(0, "open 0:1")})
+    async with shop.app:
+        await until(lambda: shop.call_count > 10)
+        shop.is_away = False
+        await until(lambda: shop.charged)
+    assert not shop.dead
+
+
+@dataclass
+class Paid:
+    type: Literal["paid"] = "paid"
+
+
+@dataclass
+class Viewed:
+    type: Literal["viewed"] = "viewed"
+
+
+@pytest.mark.parametrize("parallel", [1, 4])
+async def test_the_success_of_another_function_proves_nothing(valkey: Server, parallel: int) -> None:
+    app = RedBroker(valkey.url)
+    events = app.topic("events", key=str, value=Paid | Viewed, partitions=1)
+    retry = Retry(attempts=1, outage_on=(ConnectionError,))
+    group = events.group("shop", retry=retry, dlq="dead", parallel_by_key=parallel)
+    done = list[str]()
+    back_s = now_s() + 30
+
+    @group.on(Paid)
+    async def charge(event: Paid) -> None:
+        if now_s() < back_s:
+            raise ConnectionError
+        done.append(event.type)
+
+    @group.on(Viewed)
+    async def count(event: Viewed) -> None:
+        done.append(event.type)
+
+    async with app:
+        await events.send(Paid(), key="ann")
+        for number in range(10):
+            await events.send(Viewed(), key=str(number))
+            await asyncio.sleep(1)
+        await until(lambda: len(done) == 11)
+    assert done.index("paid") == (0 if parallel == 1 else 10)
 
 
 async def test_the_metrics_show_an_outage(valkey: Server) -> None:

@@ -18,7 +18,7 @@ import pytest
 import sqlalchemy as sa
 from prometheus_client import REGISTRY, Gauge
 
-from redbroker import RedBroker, SettingsError
+from redbroker import RedBroker, Retry, SettingsError
 from redbroker.app.hosting.metrics import AppMetrics
 from redbroker.app.hosting.probes import routes, server, state
 from redbroker.settings.config import Settings, parse_host_and_port
@@ -109,6 +109,20 @@ def test_an_app_is_alive_while_it_waits_for_redis_and_while_it_drains() -> None:
             service.stop()
             service.wait_for("stopping")
             assert service.get("/healthz")[0] == 503
+
+
+def test_an_app_is_ready_during_an_outage_and_does_not_publish_the_message(valkey: Server) -> None:
+    service = Service(valkey.url)
+
+    @service.orders.subscribe(group="bank", retry=Retry(outage_on=(ConnectionError,)))
+    async def charge(how: str) -> None:
+        raise ConnectionError("https://bank/?token=secret")
+
+    with service.running():
+        service.handle("wait")
+        wait_until(lambda: not json.loads(service.get("/healthz")[1])["progressing"])
+        service.wait_for("ready")
+        assert json.loads(service.get("/healthz")[1])["subscriptions"][1]["outage"]["reason"] == "ConnectionError"
 
 
 def test_an_app_with_an_outbox_is_ready_while_it_waits_for_redis(

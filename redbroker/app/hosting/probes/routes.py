@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Iterable
+from typing import Any
 
 from prometheus_client import REGISTRY, generate_latest
 from prometheus_client.metrics_core import Metric
@@ -46,7 +47,7 @@ class Routes(Collector):
         if path == "/readyz":
             return Response(readiness_status, f"{state.name}\n".encode())
         if path == "/healthz":  # without the messages of failures, which can contain the values of a record
-            parts = {name: self._watch.health[name] for name in PUBLIC_KEYS}
+            parts = {name: _hide_outage_messages(self._watch.health[name]) for name in PUBLIC_KEYS}
             if outbox := self._watch.health.get("outbox"):
                 parts["outbox"] = {name: value for name, value in outbox.items() if name != "error"}
             return Response(readiness_status, json.dumps({"state": state.name, **parts}).encode(), "application/json")
@@ -74,3 +75,15 @@ class Routes(Collector):
         finally:
             threads.close()
             asyncio.get_running_loop().call_later(SHARED_S, setattr, self, "_scrape", None)
+
+
+def _hide_outage_messages(health: Any) -> Any:
+    """Return a copy of a part of `app.health()` in which the reason of each outage is only the class of its error."""
+    if isinstance(health, list):
+        return [_hide_outage_messages(item) for item in health]
+    if not isinstance(health, dict):
+        return health
+    public = {name: _hide_outage_messages(value) for name, value in health.items()}
+    if outage := public.get("outage"):
+        outage["reason"] = outage["reason"].partition(" ")[0].removesuffix(":")
+    return public

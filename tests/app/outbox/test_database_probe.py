@@ -1,0 +1,240 @@
+"""Handlers wait while the database of an inbox or outbox is away, without any option. It is a real PostgreSQL."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+import sqlalchemy as sa
+
+from redbroker import Context, RedBroker, Retry
+from tests.support.outbox_service import column, django_database
+from tests.support.postgres import INITDB, Postgres
+from tests.support.servers import Server
+from tests.support.tools import missing
+from tests.support.waiting import until
+
+INVOICES = "SELECT number FROM invoices ORDER BY id"
+KILL = "SELECT pg_terminate_backend(pg_backend_pid()), pg_sleep(5)"
+each_driver = pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+each_transaction = pytest.mark.parametrize("has_option", [True, False], ids=["inbox=", "is_new"])
+
+
+@pytest.fixture(scope="module")
+def postgres() -> Iterator[Postgres]:
+    """A server of its own, because these tests stop it."""
+    if INITDB is None:
+        missing("postgresql")
+    with Postgres("-F") as server:
+        yield server
+
+
+class Billing:
+    """Writes an invoice for each number, in one attempt. Before that, it runs the SQL in `extra` for the number."""
+
+    def __init__(self, url: str, database: Any, *, has_option: bool) -> None:
+        self.app = RedBroker(url)
+        self.orders = self.app.topic("orders", key=str, value=int, partitions=1)
+        self.extra: dict[int, str] = {}
+        self.calls: list[int] = []
+        self._database = database
+        self._inbox = self.app.inbox(database)
+        handler: Any = self._bill_if_new_async if hasattr(database, "sync_engine") else self._bill_if_new
+        if has_option:
+            handler = self._bill_async if hasattr(database, "sync_engine") else self._bill
+        self.orders.subscribe(group="billing", inbox=self._inbox if has_option else None, dlq="dead")(handler)
+
+    @property
+    def health(self) -> dict[str, Any]:
+        health: dict[str, Any] = self.app.health()["subscriptions"][0]
+        return health
+
+    async def send(self, *numbers: int) -> None:
+        for number in numbers:
+            await self.orders.send(number, key=str(number))
+
+    def _write(self, db: Any, number: int) -> None:
+        self.calls.append(number)
+        db.execute(sa.text(self.extra.get(number, "SELECT 1")))
+        db.execute(sa.text(f"INSERT INTO invoices (number) VALUES ({number})"))
+
+    def _bill(self, number: int, ctx: Context) -> None:
+        self._write(ctx.db, number)
+
+    async def _bill_async(self, number: int, ctx: Context) -> None:
+        await ctx.db.run_sync(self._write, number)
+
+    def _bill_if_new(self, number: int, ctx: Context) -> None:
+        with self._database.begin() as db:
+            if self._inbox.is_new(db, ctx):
+                self._write(db, number)
+
+    async def _bill_if_new_async(self, number: int, ctx: Context) -> None:
+        async with self._database.begin() as db:
+            if await self._inbox.is_new(db, ctx):
+                await db.run_sync(self._write, number)
+
+
+def list_log_lines(caplog: pytest.LogCaptureFixture) -> list[str]:
+    return [record.getMessage() for record in caplog.records if "appendonly" not in record.getMessage()]
+
+
+@each_driver
+@each_transaction
+@pytest.mark.parametrize("moment", ["before the start", "in a statement", "crash while idle"])
+async def test_records_wait_in_order_until_the_database_is_back(
+    valkey: Server,
+    postgres: Postgres,
+    database: Any,
+    engine: sa.Engine,
+    has_option: bool,
+    moment: str,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    billing = Billing(valkey.url, database, has_option=has_option)
+    if moment == "before the start":
+        await asyncio.to_thread(postgres.stop)
+    async with billing.app:
+        try:
+            await billing.send(0)
+            if moment == "in a statement":
+                billing.extra[1] = "SELECT pg_sleep(30)"
+                await billing.send(1)
+                await until(lambda: 1 in billing.calls)
+                await asyncio.to_thread(postgres.stop)
+                billing.extra.clear()
+            elif moment == "crash while idle":
+                await until(lambda: billing.health["handled"])
+                await asyncio.to_thread(postgres.stop, crash=True)
+            await billing.send(*range(2, 10))
+            await until(lambda: billing.health["outage"] and billing.health["outage"]["seconds"] > 0.5)
+            assert (billing.app.health()["healthy"], billing.app.health()["progressing"]) == (True, False)
+        finally:
+            await asyncio.to_thread(postgres.start)
+        expected = [number for number in range(10) if number != 1 or moment == "in a statement"]
+        await until(lambda: billing.health["handled"] == len(expected))
+        assert billing.health["outage"] is None
+    engine.dispose()
+    assert column(engine, INVOICES) == expected
+    began, ended = list_log_lines(caplog)
+    assert "waits for the end of an outage" in began
+    assert "INSERT" not in began
+    assert "the outage has ended" in ended
+
+
+@each_driver
+@each_transaction
+async def test_a_stale_connection_costs_nothing_and_a_faulty_record_is_a_dead_letter(
+    valkey: Server, database: Any, engine: sa.Engine, has_option: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    billing = Billing(valkey.url, database, has_option=has_option)
+    deadlock = "DO $$ BEGIN RAISE deadlock_detected; END $$"
+    billing.extra = {2: KILL, 3: "SELECT nonsense", 4: deadlock, 5: "INSERT INTO invoices (id) VALUES (NULL)"}
+    others = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE datname = current_database() AND pid <> "
+    async with billing.app:
+        await billing.send(0)
+        await until(lambda: billing.health["handled"])
+        killer = sa.create_engine(engine.url, poolclass=sa.NullPool)
+        assert await asyncio.to_thread(column, killer, others + "pg_backend_pid()")
+        await billing.send(*range(1, 7))
+        await until(lambda: billing.health["handled"] == 3)
+        assert (billing.health["dead"], billing.health["outages"]) == (4, 0)
+    assert billing.calls == [0, 1, 2, 2, 2, 3, 4, 5, 6]
+    assert column(killer, INVOICES) == [0, 1, 6]
+    assert not [line for line in list_log_lines(caplog) if "outage" in line]
+
+
+@each_driver
+async def test_a_connection_that_breaks_at_the_commit_uses_no_attempt(
+    valkey: Server, database: Any, engine: sa.Engine
+) -> None:
+    with engine.begin() as db:
+        db.exec_driver_sql(
+            """CREATE SEQUENCE commits;
+            CREATE FUNCTION break_once() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                IF nextval('commits') = 1 THEN PERFORM pg_terminate_backend(pg_backend_pid()), pg_sleep(5); END IF;
+                RETURN NULL;
+            END $$;
+            CREATE CONSTRAINT TRIGGER at_commit AFTER INSERT ON invoices INITIALLY DEFERRED
+                FOR EACH ROW EXECUTE FUNCTION break_once()"""
+        )
+    billing = Billing(valkey.url, database, has_option=True)
+    async with billing.app:
+        await billing.send(0, 1)
+        await until(lambda: billing.health["handled"] == 2)
+    assert billing.calls == [0, 0, 1]
+    assert column(engine, INVOICES) == [0, 1]
+
+
+@pytest.mark.parametrize("driver", ["pysqlite"])
+async def test_an_event_that_the_inbox_skips_does_not_show_that_an_outage_is_over(engine: sa.Engine) -> None:
+    app = RedBroker()
+    inbox = app.inbox(engine)
+    orders = app.topic("orders", key=str, value=int, partitions=1)
+    is_away = False
+
+    @orders.subscribe(group="billing", retry=Retry(attempts=1, outage_on=(ConnectionError,)), dlq="dead")
+    def bill(number: int, ctx: Context) -> None:
+        with engine.begin() as db:
+            if inbox.is_new(db, ctx) and is_away:
+                raise ConnectionError
+
+    async with app.test() as t:
+        headers = [("outbox-id", b"orders/1")]
+        await t.send(orders, 1, key="ann", headers=headers)
+        is_away = True
+        await t.send(orders, 2, key="bob")
+        for _ in range(3):
+            await t.send(orders, 1, key="ann", headers=headers)
+        await t.advance("20s")
+        [health] = app.health()["subscriptions"]
+        assert (health["inbox_skipped"], health["dead"], health["outage"]["seconds"]) == (3, 0, 20)
+
+
+DJANGO_SERVICE = """
+import asyncio, json, sys
+import django
+from django.conf import settings
+from redbroker import Context, RedBroker
+
+settings.configure(DATABASES={"default": json.loads(sys.argv[1])})
+django.setup()
+app = RedBroker(sys.argv[2])
+orders = app.topic("orders", key=str, value=int, partitions=1)
+
+@orders.subscribe(group="billing", inbox=app.inbox("default"), dlq="dead")
+def bill(number: int, ctx: Context) -> None:
+    ctx.db.cursor().execute("INSERT INTO invoices (number) VALUES (%s)", [number])
+
+async def until(key, least):
+    while app.health()["subscriptions"][0][key] < least:
+        await asyncio.sleep(0.02)
+
+async def main():
+    async with asyncio.timeout(60), app:
+        for number in range(3):
+            await orders.send(number)
+        await until("outages", 1)
+        print("waiting", flush=True)
+        await until("handled", 3)
+
+asyncio.run(main())
+"""
+
+
+async def test_with_django(valkey: Server, postgres: Postgres, url: sa.URL, engine: sa.Engine) -> None:
+    await asyncio.to_thread(postgres.stop)
+    try:
+        arguments = "-c", DJANGO_SERVICE, json.dumps(django_database(url)), valkey.url
+        service = await asyncio.create_subprocess_exec(sys.executable, *arguments, stdout=asyncio.subprocess.PIPE)
+        assert service.stdout is not None
+        assert await service.stdout.readline() == b"waiting\n"
+    finally:
+        await asyncio.to_thread(postgres.start)
+    assert await service.wait() == 0
+    engine.dispose()
+    assert column(engine, INVOICES) == [0, 1, 2]
