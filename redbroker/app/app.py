@@ -466,7 +466,11 @@ class RedBroker(StreamSources, EarlierAttributes):
     async def __aexit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._host.instance.stop()
+        try:
+            if error is None:
+                await self._host.instance.catch_up()
+        finally:
+            await self._host.instance.stop()
 
     def run(self, *, http: str | None = None, queues: Collection[str] | None = None) -> None:
         """Run the app until SIGTERM or SIGINT, then finish running handlers, commit, and leave the groups.
@@ -503,6 +507,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         """
         running = contextlib.nullcontext() if self._host.under_test else self
         async with running:
+            self._host.instance.is_lifespan = True
             yield
 
     @contextlib.asynccontextmanager
@@ -516,6 +521,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         """
         running = contextlib.nullcontext() if self._host.under_test else self._host.only_sending()
         async with running:
+            self._host.instance.is_lifespan = _ is not None
             yield
 
     def health(self) -> dict[str, Any]:

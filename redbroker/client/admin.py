@@ -148,7 +148,9 @@ class Admin:
         if self._stack is not None:
             raise RuntimeError("This admin client is open already.")
         async with contextlib.AsyncExitStack() as stack:
-            if not self._shared:
+            if self._shared:
+                await self._connection._wait_until_shareable()
+            else:
                 await stack.enter_async_context(self._connection)
             # Called only to do its slow imports now, and to raise if a shared connection is closed.
             make_cluster(self._connection)

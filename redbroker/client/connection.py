@@ -13,7 +13,7 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, TypeVar, Unpack
 
@@ -84,6 +84,12 @@ class Connection:
         preload(self.settings)
         self._context: contextlib.AbstractAsyncContextManager[ClientEngine] | None = None
         self._engine: ClientEngine | None = None
+        self._wait_for_owner: Callable[[], Awaitable[None]] | None = None  # set by an app that is still connecting
+
+    async def _wait_until_shareable(self) -> None:
+        """Wait if this is the connection of an app that has started without Redis. Raises KafkaError."""
+        if self._wait_for_owner is not None:
+            await self._wait_for_owner()
 
     @property
     def engine(self) -> ClientEngine:

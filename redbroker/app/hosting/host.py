@@ -87,6 +87,7 @@ class Host:
         await self.start(instance, only_sends=True, for_thread=for_thread)
         try:
             yield
+            await self.instance.catch_up()
         finally:
             await self.instance.stop()
 
@@ -105,15 +106,21 @@ class Host:
 
     def stores(self) -> StoreReads:
         """Return the reader of the streams' stores for a query. From another event loop, it reads through the app's."""
-        if self.declared.sender.late_start is not None:
-            raise self.declared.sender.late_start.build_error()
+        if self.declared.sender.late_start is None and self.calls.loop in (None, get_running_loop_or_none()):
+            return self._get_stores()
+        return DistantStores(self._wait_for_stores, self.calls)
+
+    async def _wait_for_stores(self) -> Stores:
+        """Return the stores when the app has connected. Raises KafkaError."""
+        await self.declared.sender.wait_for_start(timeout_s=0)
+        return self._get_stores()
+
+    def _get_stores(self) -> Stores:
         engine = require_redis(self.connection.engine)
         if self._stores is None or self._stores.engine is not engine:
             declared = self.declared
             self._stores = Stores(engine, declared.application_id, declared.topology, on_change=self._follow_deployment)
-        if self.calls.loop in (None, get_running_loop_or_none()):
-            return self._stores
-        return DistantStores(self._stores, self.calls)
+        return self._stores
 
     def _follow_deployment(self, stored: Application) -> None:
         """Update the names of the stores if this process only sends. One that runs streams keeps those of its start."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
+import time
 from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -24,10 +25,11 @@ from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.app.hosting.restarts import RestartableRunner, wait_for_positions
 from redbroker.app.hosting.stalls import StallWatch
+from redbroker.app.hosting.waiting_health import describe_waiting_runners
 from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.runner import QueueRunner
 from redbroker.app.outbox.relay import Relay
-from redbroker.app.sending.late_start import LateStart
+from redbroker.app.sending.late_start import LateStart, is_server_process
 from redbroker.app.topics.creation import AppTopics
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -95,6 +97,9 @@ class Instance:
         self._sending_watch = StallWatch("The app", lambda: self.producer._list_due_steps())
         self.stream_defaults: dict[str, Any] = {}  # for the consumer of the streams, unless the app has these settings
         self.only_sends = False
+        self.is_lifespan = False  # of a web framework
+        self._started_s = 0.0
+        self._has_begun_work = False
         self.restarts_failed_runners = False  # otherwise the caller watches the supervisor
         self.on_prepared: Callable[[], object] = lambda: None  # topics and groups exist, and no hook has run
         self.on_work: Callable[[], object] = lambda: None  # hooks have run, and no runner has begun
@@ -184,7 +189,7 @@ class Instance:
             storage_stack = await stack.enter_async_context(contextlib.AsyncExitStack())
             prepare = partial(self._prepare, storage_stack, settings)
             if self._may_start_without_storage(settings):
-                late_start = LateStart(prepare)
+                late_start = LateStart(prepare, settings.storage_start_ms)
                 stack.push_async_callback(late_start.cancel)
                 is_prepared = await late_start.wait_unless_away(self._is_reachable)
             else:
@@ -197,7 +202,24 @@ class Instance:
             else:
                 await self._start_without_storage(stack, late_start)
             self._stack = stack.pop_all()
+        self._started_s = time.monotonic()
         sender.calls.mark_started()
+
+    async def catch_up(self) -> None:
+        """Wait for Redis if a script ends without it, and then work for as long as the script has taken.
+
+        So the script has the result that it would have had if its start had waited. A server is not held up, because
+        someone waits for its stop.
+        """
+        late_start = self._sender.late_start
+        if late_start is None or self.is_lifespan or is_server_process():
+            return
+        missed_s = time.monotonic() - self._started_s
+        await late_start.wait_until_deadline()
+        if late_start.health() is not None:
+            log.warning("The program ends without having reached the storage. Its events stay in the outbox.")
+        elif self.failure is None and not self.only_sends:
+            await asyncio.sleep(missed_s)
 
     async def stop(self) -> None:
         """Finish what has begun, commit, and leave the groups. It does nothing if the instance does not run."""
@@ -252,6 +274,9 @@ class Instance:
             "streams": None if self.streams is None else states[self.streams],
             "schema_waits": self._sender.schemas.problems(),
         }
+        if self._waits_to_work:
+            queues = [options.name for options, _ in self._workers]
+            health |= describe_waiting_runners(self._declared, queues, round(time.monotonic() - self._started_s, 1))
         for runner, state in states.items():
             if isinstance(runner, Relay):
                 health["outbox"] = state
@@ -262,6 +287,11 @@ class Instance:
         return self.producer.counts() if self.is_connected else ({}, {})
 
     # --- inside --------------------------------------------------------------------------------------------------
+
+    @property
+    def _waits_to_work(self) -> bool:
+        """Whether it runs, and its handlers, jobs and streams are still to begin."""
+        return self.is_running and not self.only_sends and not self._has_begun_work
 
     @property
     def _workers(self) -> list[tuple[QueueOptions, Worker]]:
@@ -299,6 +329,10 @@ class Instance:
         self.producer._state.is_sent_again = sender.is_relayed
         sender.instance = self
         await wait_for(partial(self._create_topics, only_sends=self.only_sends))
+        if is_kafka(settings.storage_url) and settings.storage_start_ms:
+            # A worker lists its topics also while its Redis is away, so wait for a request that needs Redis.
+            with contextlib.suppress(KafkaError):  # no reason to stop: the runners wait as in any outage
+                await wait_for(self.connection.engine.load_renames)
         if not self.only_sends:
             self._check_result_keys()
             for queue in declared.queues.values():
@@ -324,6 +358,7 @@ class Instance:
             stack.push_async_callback(self.stop_runners)
             self.start_runners()
             stack.push_async_callback(wait_for_positions, self._restartable_runners)
+        self._has_begun_work = True
         self._log_work(only_sends=self.only_sends)
 
     # --- a start without the storage -----------------------------------------------------------------------------
@@ -340,20 +375,22 @@ class Instance:
     async def _start_without_storage(self, stack: contextlib.AsyncExitStack, late_start: LateStart) -> None:
         """Run the hooks, and leave the rest of the start to a task, which `stack` stops. Raises the error of a hook.
 
-        The hooks come first, because they may open what the web server needs. If one of them sends, this returns
-        without waiting for it.
+        The hooks come first, because they may open what the web server needs. If one of them needs Redis, this
+        waits for it only until `storage_start_ms` has passed.
         """
         if not self.only_sends:
             self._check_types()
         self._sender.late_start = late_start
         stack.callback(setattr, self._sender, "late_start", None)
+        self.connection._wait_for_owner = partial(self._sender.wait_for_start, timeout_s=0)
+        stack.callback(setattr, self.connection, "_wait_for_owner", None)
         stack.push_async_callback(self.stop_runners)
         working = asyncio.create_task(self._work_late(late_start))
         stack.push_async_callback(self._stop_late_work, late_start, working)
         await late_start.is_released.wait()
         self.supervisor.raise_if_failed()
         self.on_work()
-        if not self.only_sends and self._declared.relay is not None:
+        if not (self.only_sends or self._has_begun_work) and self._declared.relay is not None:
             self._run_runners([self._declared.relay])  # it counts the events that wait
 
     async def _work_late(self, late_start: LateStart) -> None:
@@ -375,10 +412,12 @@ class Instance:
         try:
             await self._run_hooks(stack)
             stack.push_async_callback(self.stop_runners)
-            late_start.is_released.set()
+            if late_start.health() is not None:  # otherwise a hook has waited for Redis, and the start ends as usual
+                late_start.is_released.set()
             await late_start.wait()
             await self.stop_runners()
             self._start_work(stack)
+            late_start.is_released.set()
         except Exception as error:
             if late_start.is_released.is_set():  # otherwise the start raises it
                 log.exception("The app cannot complete its start until it restarts: %s", format_error(error))

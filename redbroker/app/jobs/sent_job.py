@@ -183,6 +183,7 @@ class SentJob(Generic[R]):
         sender = self._get_sender()
         if not self._has_valid_id:
             return None
+        await sender.wait_for_start(REQUEST_TIMEOUT_S)
         load_status = partial(call_with_retries, self._load_status, REQUEST_TIMEOUT_S, setting="")
         return await sender.calls.run_async(load_status)
 
@@ -211,6 +212,7 @@ class SentJob(Generic[R]):
             )
         if not self._has_valid_id:
             return False
+        await sender.wait_for_start(REQUEST_TIMEOUT_S)
         return await sender.calls.run_async(partial(call_with_retries, self._cancel, REQUEST_TIMEOUT_S, setting=""))
 
     @property

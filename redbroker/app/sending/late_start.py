@@ -2,6 +2,8 @@
 
 connect ─► create topics ─► store schedules ─► the runners begin, and so do the sends that have waited
    └─ Redis is away: the program continues, and `outbox.add` works
+
+Until `storage_start_ms` has passed, whatever needs Redis waits for it, as the start of any other app does.
 """
 
 from __future__ import annotations
@@ -9,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import signal
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -32,11 +35,13 @@ PREPARING = contextvars.ContextVar["LateStart | None"]("redbroker_preparing", de
 class LateStart:
     """Runs `prepare` in a task, and lets others wait for it. `prepare` passes its argument to `wait_for_storage`.
 
-    is_released   is set when the program can go on: its hooks have run, or one of them waits for Redis
+    start_ms      for how long the start of an app without an outbox would wait
+    is_released   is set when the program can go on: its hooks have run, or one has waited for Redis in vain
     """
 
-    def __init__(self, prepare: Callable[[OnOutage], Awaitable[None]]) -> None:
+    def __init__(self, prepare: Callable[[OnOutage], Awaitable[None]], start_ms: int) -> None:
         self._began_s = time.monotonic()
+        self._deadline_s = self._began_s + start_ms / 1000
         self._outage: KafkaError | None = None
         self.is_released = asyncio.Event()
         self._preparing = asyncio.create_task(self._prepare(prepare))
@@ -83,18 +88,29 @@ class LateStart:
         await asyncio.wait([self._preparing])
         self._preparing.result()
 
-    async def wait_to_send(self, timeout_ms: int) -> None:
-        """Wait until the app is prepared. Raises KafkaError after `timeout_ms`, or if the app has failed or stopped.
+    async def wait_until_deadline(self) -> None:
+        """Wait until the app is prepared or has failed, but only for what is left of `start_ms`."""
+        await asyncio.wait([self._preparing], timeout=max(0.0, self._deadline_s - time.monotonic()))
 
-        An `around_process` hook waits without a limit, because its error would end the app. The program goes on then.
+    async def wait_for_call(self, timeout_s: float, setting: str) -> None:
+        """Wait until the app is prepared. Raises KafkaError if it has failed or stopped, or if the time is up.
+
+        The time is up when both `start_ms` and the call's own `timeout_s` have passed. `setting` names the latter.
+        An `around_process` hook waits without a limit, because its error would end the app. After `start_ms`, the
+        program goes on without the hook.
         """
         if PREPARING.get() is self:
             return
-        timeout_s = timeout_ms / 1000 if self.is_released.is_set() else None
-        self.is_released.set()
-        await asyncio.wait([self._preparing], timeout=timeout_s)
+        call_deadline_s = time.monotonic() + timeout_s
+        await self.wait_until_deadline()
+        if self.is_released.is_set():
+            await asyncio.wait([self._preparing], timeout=max(0.0, call_deadline_s - time.monotonic()))
+        elif not self._preparing.done():
+            self.is_released.set()
+            await asyncio.wait([self._preparing])
         if not self._preparing.done():
-            message = f"Not stored within delivery_timeout_ms ({timeout_ms}); last error: {self.reason}"
+            source = f" ({setting})" if setting else ""
+            message = f"The app has not connected within {timeout_s:g} s{source}. {self.reason}"
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, message)
         if self._preparing.cancelled() or self._preparing.exception():
             raise KafkaError(ErrorCode.BROKER_NOT_AVAILABLE, self.reason)
@@ -109,6 +125,11 @@ class LateStart:
 
     def _note_outage(self, error: KafkaError | None) -> None:
         self._outage = error
+
+
+def is_server_process() -> bool:
+    """Return whether the process handles SIGTERM, as web servers do. It then stops on request, not when it is done."""
+    return callable(signal.getsignal(signal.SIGTERM))
 
 
 async def _responds(is_reachable: Callable[[], Awaitable[bool]]) -> bool:

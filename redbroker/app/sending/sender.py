@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
@@ -241,10 +242,19 @@ class Sender:
         """Return whether the record with these headers is an event that the relay sends from the outbox."""
         return any(name == HEADER and value in self.relayed_ids for name, value in headers)
 
-    async def wait_for_start(self) -> None:
-        """Wait if the app has started without Redis, as a send does in any outage. Raises KafkaError."""
-        if self.late_start is not None:
-            await self.late_start.wait_to_send(self.config.delivery_timeout_ms)
+    async def wait_for_start(self, timeout_s: float | None = None) -> None:
+        """Wait if the app has started without Redis: see `LateStart.wait_for_call`. Any event loop can await this.
+
+        `timeout_s` is the limit of the call in any other outage. The default is that of a send. Raises KafkaError.
+        """
+        late_start = self.late_start
+        if late_start is None:
+            return
+        setting = ""
+        if timeout_s is None:
+            timeout_s = self.config.delivery_timeout_ms / 1000
+            setting = "delivery_timeout_ms"
+        await self.calls.run_async(partial(late_start.wait_for_call, timeout_s, setting))
 
     async def _hold_until_started(self, record: ProducerRecord) -> None:
         """Call `wait_for_start` before a record is sent. Raises `DeliveryError`."""

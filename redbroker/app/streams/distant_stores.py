@@ -1,8 +1,8 @@
-"""The stores of an app, for queries from another event loop than its own."""
+"""The stores of an app, for queries from another event loop than its own, or from before it has connected."""
 
 from __future__ import annotations
 
-import functools
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -13,8 +13,8 @@ if TYPE_CHECKING:
 class DistantStores:
     """Passes the reads of a query to the event loop of the app, because its connections belong to that loop."""
 
-    def __init__(self, stores: Stores, calls: AppLoop) -> None:
-        self._stores = stores
+    def __init__(self, load_stores: Callable[[], Awaitable[Stores]], calls: AppLoop) -> None:
+        self._load_stores = load_stores
         self._calls = calls
 
     async def call(self, *arguments: Any) -> Any:
@@ -24,7 +24,8 @@ class DistantStores:
         """
 
         async def call() -> Any:
-            return await self._stores.call(*arguments)
+            stores = await self._load_stores()
+            return await stores.call(*arguments)
 
         return await self._calls.run_async(call)
 
@@ -33,4 +34,9 @@ class DistantStores:
 
         Raises RESOURCE_NOT_FOUND.
         """
-        return await self._calls.run_async(functools.partial(self._stores.find, name))
+
+        async def find() -> StoreLocation:
+            stores = await self._load_stores()
+            return await stores.find(name)
+
+        return await self._calls.run_async(find)

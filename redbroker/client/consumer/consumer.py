@@ -147,7 +147,9 @@ class Consumer:
     async def __aenter__(self) -> Consumer:
         if self._open_engine is not None:
             raise RuntimeError("This consumer is open already.")
-        if not self._shared:
+        if self._shared:
+            await self._connection._wait_until_shareable()
+        else:
             await self._stack.enter_async_context(self._connection)
         engine = self._connection.engine
         try:

@@ -78,7 +78,9 @@ class Producer:
         if self._stack is not None:
             raise RuntimeError("This producer is open already.")
         async with contextlib.AsyncExitStack() as stack:
-            if not self._shared:
+            if self._shared:
+                await self._connection._wait_until_shareable()
+            else:
                 await stack.enter_async_context(self._connection)
             engine = self._connection.engine
             if self.config.preload_topics and not engine.topics.is_listed:

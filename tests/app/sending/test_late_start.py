@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import logging
+import signal
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -12,7 +13,7 @@ import pytest
 import sqlalchemy as sa
 from prometheus_client import CollectorRegistry
 
-from redbroker import DeliveryError, KafkaError, RedBroker
+from redbroker import Admin, Consumer, DeliveryError, KafkaError, Producer, RedBroker
 from redbroker.app.sending import late_start
 from redbroker.engine import startup
 from redbroker.settings.config import SettingsError
@@ -28,6 +29,14 @@ def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(late_start, "GRACE_S", 0.05)
     monkeypatch.setattr(late_start, "POLL_S", 0.02)
     monkeypatch.setattr(startup, "RETRY_S", 0.02)
+
+
+@pytest.fixture
+def short_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shorten the default of `storage_start_ms`."""
+    monkeypatch.setattr(
+        "redbroker.app.hosting.instance.LateStart", lambda prepare, _: late_start.LateStart(prepare, start_ms=300)
+    )
 
 
 @pytest.fixture
@@ -95,8 +104,6 @@ async def test_all_work_begins_when_redis_is_back(redis, engine, caplog) -> None
         assert (health["healthy"], health["progressing"], health["outbox"]["state"]) == (True, False, "waiting")
         assert "Connection refused" in health["waiting"]["reason"]
         assert registry.get_sample_value("redbroker_client_storage_wait_seconds") > 0
-        with pytest.raises(KafkaError, match="not connected yet"):
-            await app.query("orders").get("all")
         with pytest.raises(RuntimeError, match="The app is running"):
             app.around_job(lambda: (yield))
 
@@ -110,19 +117,93 @@ async def test_all_work_begins_when_redis_is_back(redis, engine, caplog) -> None
 
         await until(has_counted)
         assert (app.health()["waiting"], app.health()["progressing"]) == (None, True)
+        for part in ("subscriptions", "queues"):
+            assert [set(entry) for entry in health[part]] == [set(entry) for entry in app.health()[part]]
+        assert set(health["streams"]) == set(app.health()["streams"])
     assert [event for event in shop.events if event != "tea"] == ["open", "direct 0", "direct 1", "direct 2", "close"]
     [problem] = list_problems(caplog)
     assert problem.startswith("Waiting for the storage")
 
 
-@pytest.mark.parametrize("way", ["lifespan", "sending"])
+async def test_calls_wait_for_redis_as_long_as_a_start_does(redis, engine, monkeypatch) -> None:
+    monkeypatch.setattr("redbroker.app.jobs.sent_job.REQUEST_TIMEOUT_S", 1.0)
+    shop = Shop(redis.url, engine, application_id="shop", delivery_timeout_ms=1_000)
+    app = shop.app
+    mails = app.queue("mails", value=str)
+    app.stream("orders").group_by(lambda key, order: "all").count(store="orders")
+
+    async def open_and_close(client: Any) -> None:
+        async with client:
+            pass
+
+    async with app:
+        job = app.job(shop.add("ann", mails, result=True))
+        clients = [Admin(app.connection), Producer(app.connection), Consumer("orders", storage=app.connection)]
+        calls = asyncio.gather(
+            job.status(),
+            job.cancel(),
+            shop.orders.send("tea"),
+            app.query("orders").get("none"),
+            asyncio.to_thread(asyncio.run, app.query("orders").get("none")),
+            *map(open_and_close, clients),
+        )
+        await asyncio.sleep(1.2)
+        await asyncio.to_thread(redis.start)
+        await calls
+
+
+async def test_a_hook_that_needs_redis_ends_before_the_block_begins(redis, engine) -> None:
+    shop = Shop(redis.url, engine)
+
+    @shop.app.around_process
+    async def prepare() -> AsyncIterator[None]:
+        asyncio.get_running_loop().call_later(0.1, redis.start)
+        async with Admin(shop.app.connection) as admin:
+            await admin.create_topic("audit")
+        shop.events.append("hook")
+        yield
+
+    async with shop.app:
+        assert shop.events == ["hook"]
+        assert shop.app.health()["progressing"]
+        shop.add("tea")
+        await until(lambda: shop.events == ["hook", "tea"])
+
+
+@pytest.mark.parametrize("only_sends", [False, True])
+async def test_a_script_has_the_result_of_a_start_that_has_waited(redis, engine, only_sends) -> None:
+    shop = Shop(redis.url, engine)
+    async with shop.app.sending() if only_sends else shop.app:
+        shop.add("tea")
+        await asyncio.sleep(0 if only_sends else 2)
+        asyncio.get_running_loop().call_later(0.1, redis.start)
+    assert column(engine, "SELECT count(*) FROM redbroker_outbox") == [1 if only_sends else 0]
+    async with Admin(redis.url) as admin:
+        assert "orders" in await admin.list_topics()
+
+
+async def test_a_script_ends_without_redis_when_the_time_of_a_start_is_up(redis, engine, short_start, caplog) -> None:
+    shop = Shop(redis.url, engine)
+    async with shop.app:
+        shop.add("tea")
+    assert "ends without having reached" in list_problems(caplog)[-1]
+
+
+@pytest.mark.parametrize("way", ["lifespan", "sending", "own lifespan", "error"])
 async def test_a_stop_is_prompt_and_keeps_the_events(redis, engine, way) -> None:
     shop = Shop(redis.url, engine)
-    async with getattr(shop.app, way)():
+    async with contextlib.AsyncExitStack() as stack:
+        stack.enter_context(contextlib.suppress(LookupError))
+        if way == "own lifespan":
+            stack.callback(signal.signal, signal.SIGTERM, signal.signal(signal.SIGTERM, lambda *_: None))
+        is_for_framework = way in ("lifespan", "sending")
+        await stack.enter_async_context(getattr(shop.app, way)("web") if is_for_framework else shop.app)
         shop.add("tea")
         direct = asyncio.create_task(asyncio.to_thread(shop.orders.blocking.send, "direct"))
         await until(lambda: shop.app._calls._running_calls)
         began_s = time.monotonic()
+        if way == "error":
+            raise LookupError
     assert time.monotonic() - began_s < 5
     with pytest.raises(DeliveryError, match="stopped before it could connect"):
         await direct
@@ -133,7 +214,7 @@ async def test_a_stop_is_prompt_and_keeps_the_events(redis, engine, way) -> None
     assert shop.events == ["tea"]
 
 
-async def test_a_direct_send_fails_as_in_any_outage(redis, engine, monkeypatch) -> None:
+async def test_calls_fail_when_the_time_of_a_start_is_up(redis, engine, short_start, monkeypatch) -> None:
     monkeypatch.setattr("redbroker.app.jobs.sent_job.REQUEST_TIMEOUT_S", 0.1)
     shop = Shop(redis.url, engine, delivery_timeout_ms=100)
     mails = shop.app.queue("mails", value=str)
@@ -145,10 +226,15 @@ async def test_a_direct_send_fails_as_in_any_outage(redis, engine, monkeypatch) 
             await mails.send("ann", delay="1m")
         with pytest.raises(KafkaError, match="REQUEST_TIMED_OUT"):  # and not None, which would mean "no such job"
             await shop.app.job(shop.add("ann", mails, result=True)).status()
+        with pytest.raises(KafkaError, match="REQUEST_TIMED_OUT"):
+            async with Admin(shop.app.connection):
+                pass
 
 
 @pytest.mark.parametrize("is_redis_back", [True, False])
-async def test_a_hook_that_sends_delays_only_the_handlers(redis, engine, is_redis_back, caplog) -> None:
+async def test_a_hook_that_sends_holds_up_the_program_only_at_first(
+    redis, engine, short_start, is_redis_back, caplog
+) -> None:
     shop = Shop(redis.url, engine)
 
     @shop.app.around_process
@@ -157,7 +243,7 @@ async def test_a_hook_that_sends_delays_only_the_handlers(redis, engine, is_redi
         shop.events.append("hook")
         yield
 
-    async with shop.app:
+    async with shop.app.lifespan():
         assert shop.app.health()["outbox"]["state"] == "waiting"
         if is_redis_back:
             await asyncio.to_thread(redis.start)
@@ -257,6 +343,8 @@ async def test_events_follow_through_a_worker(redis, engine, away) -> None:
     redis.start()
     with WorkerProcess(redis.url) as worker, ClosingProxy(worker.wait_ready()) as proxy:
         shop = Shop(f"kafka://127.0.0.1:{proxy.port}", engine)
+        async with shop.app.sending():  # the worker knows the topic from now on
+            pass
         if away == "worker":
             proxy.stop()
         else:
@@ -266,3 +354,23 @@ async def test_events_follow_through_a_worker(redis, engine, away) -> None:
             shop.add("tea")
             await asyncio.to_thread(proxy.start if away == "worker" else redis.start)
             await until(lambda: shop.events == ["tea"])
+
+
+async def test_without_an_outbox_the_start_waits_for_the_redis_of_a_worker(redis, caplog) -> None:
+    redis.options = ("--appendonly", "yes", "--appendfsync", "always")
+    redis.start()
+    with WorkerProcess(redis.url) as worker:
+        app = RedBroker(f"kafka://127.0.0.1:{worker.wait_ready()}")
+        app.topic("orders", value=str)
+        async with app:
+            redis.kill()
+
+        async def run() -> None:
+            async with app:
+                pass
+
+        running = asyncio.create_task(run())
+        await until(lambda: "(storage_start_ms): Redis is unreachable" in caplog.text)
+        assert not running.done()
+        await asyncio.to_thread(redis.start)
+        await running
