@@ -27,7 +27,7 @@ ORDINAL = re.compile(r"(?<![v0-9])[0-9]+")
 
 
 async def warn_if_renamed(engine: ClientEngine, subscription: Subscription, label: MemberLabel) -> None:
-    """Log a warning if a new group seems to be a renamed one. Errors are ignored."""
+    """Log a warning if a new group seems to be a renamed one. Raises retriable errors."""
     group = subscription.group
     topic = subscription.topic.name
     if is_generated(group, pid=os.getpid()):

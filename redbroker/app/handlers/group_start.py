@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import AsyncIterator, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 from redbroker.admin.reports import ReportRequest, catalog
@@ -14,7 +14,10 @@ from redbroker.app.handlers.forgotten_rename import warn_if_renamed
 from redbroker.app.handlers.new_group import is_group_new, log_old_records
 from redbroker.app.handlers.renamed_group import load_earlier_names
 from redbroker.app.handlers.reports import load_names
+from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.base.progress import DueStep
 
 if TYPE_CHECKING:
     from redbroker.app.handlers.subscription import Subscription
@@ -25,6 +28,9 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.handlers.runner"))
 
+RETRY_S = 0.1
+RETRY_S_MAX = 1.0
+
 
 class GroupStart:
     """Prepares one run of a subscription."""
@@ -34,6 +40,7 @@ class GroupStart:
         self._engine = connection.engine
         self._consumer = consumer
         self._clock = clock
+        self._due_step: DueStep | None = None
         self._former_name: FormerName | None = None
         if subscription.formerly is not None:
             from redbroker.app.renaming.former_name import FormerName  # it loads the modules of administration
@@ -45,17 +52,31 @@ class GroupStart:
     async def prepare(self) -> AsyncIterator[None]:
         """Wait until the group may begin. It joins and leaves within the block."""
         subscription = self._subscription
-        topic = subscription.topic.name
         former_name = self._former_name
         async with contextlib.nullcontext() if former_name is None else former_name.hold():
             is_reserved = former_name is not None and former_name.is_reserved
             subscription.reserved_group = subscription.formerly if is_reserved else None
-            await self._log_if_new()
-            await self._log_if_shared()
-            subscription.earlier_groups = await load_earlier_names(
-                self._engine, topic, subscription.group, subscription.formerly
-            )
+            await self._repeat_until_answered(self._load_earlier_names)
+            await self._repeat_until_answered(self._log_if_shared)
+            await self._repeat_until_answered(self._log_if_new)
             yield
+
+    async def _repeat_until_answered(self, look_up: Callable[[], Awaitable[None]]) -> None:
+        """Repeat a lookup after each error that passes. Without Redis, the group could not join anyway."""
+
+        def should_repeat(error: KafkaError) -> bool:
+            self._due_step = DueStep("join", partition=None, reason=error)
+            return error.retriable
+
+        self._due_step = DueStep("join", partition=None)
+        await Backoff(RETRY_S, RETRY_S_MAX).retry(look_up, should_repeat)
+        self._due_step = None
+
+    async def _load_earlier_names(self) -> None:
+        subscription = self._subscription
+        subscription.earlier_groups = await load_earlier_names(
+            self._engine, subscription.topic.name, subscription.group, subscription.formerly
+        )
 
     async def _log_if_new(self) -> None:
         """Say what a group without offsets in the topic is about to do."""
@@ -66,22 +87,27 @@ class GroupStart:
         is_harmless = config.auto_offset_reset in ("latest", "none") and subscription.options["inbox"] is None
         if is_harmless or not await is_group_new(self._engine, topic, subscription.group):
             return
-        await log_old_records(self._engine, topic, config, self._clock.now_ms())
         if self._consumer._label is not None:
             await warn_if_renamed(self._engine, subscription, self._consumer._label)
+        await log_old_records(self._engine, topic, config, self._clock.now_ms())
 
     async def _log_if_shared(self) -> None:
         """Log an error if a stream application reads the topic under the name of the group."""
         group = self._subscription.group
         topic = self._subscription.topic.name
-        if topic in await load_names(
-            self._engine, catalog.GROUP_STREAM_TOPICS, load_stream_topics, ReportRequest(group)
-        ):
+        request = ReportRequest(group)
+        if topic in await load_names(self._engine, catalog.GROUP_STREAM_TOPICS, load_stream_topics, request):
             log.error("%s", describe_shared_name(group, topic, "a stream application"))
 
     def list_watches(self) -> list[Coroutine[Any, Any, None]]:
         """Return the coroutines that run beside the handlers. One raises if the group must stop."""
         return [] if self._former_name is None else [self._former_name.watch()]
+
+    def list_due_steps(self) -> list[DueStep]:
+        """Return the step `join` while the group waits for an answer. A wait for its former name is no stall."""
+        if self._former_name is not None and self._former_name.error is not None:
+            return [DueStep("join", partition=None, reason=self._former_name.error)]
+        return [] if self._due_step is None else [self._due_step]
 
     def describe_wait(self) -> dict[str, str]:
         """Return the keys of `health` that say why the group has not begun, or none."""

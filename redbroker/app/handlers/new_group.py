@@ -24,16 +24,19 @@ LOOKUP_S = 5.0
 
 
 async def is_group_new(engine: ClientEngine, topic_name: str, group: str) -> bool:
-    """Return whether a group has no committed offset in a topic. After an error, return False."""
+    """Return whether a group has no committed offset in a topic. Raises retriable errors."""
     topic = engine.topics.get(topic_name)
     if topic is None:
         return False
-    with suppress(KafkaError, TimeoutError):
-        async with timeout(LOOKUP_S):
-            partitions = [TopicPartition(topic_name, index) for index in range(topic.partitions)]
-            commits = await engine.offsets.fetch(group, partitions)
-            return all(commit.offset < 0 for commit in commits.values())
-    return False
+    try:
+        commits = await engine.offsets.fetch(
+            group, [TopicPartition(topic_name, index) for index in range(topic.partitions)]
+        )
+    except KafkaError as error:
+        if error.retriable:
+            raise
+        return False  # the consumer gets the same error, and reports it
+    return all(commit.offset < 0 for commit in commits.values())
 
 
 async def log_old_records(engine: ClientEngine, topic_name: str, config: ConsumerConfig, now_ms: int) -> None:

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.renames import Rename
@@ -16,24 +15,22 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.handlers.runner"))
 
-LOOKUP_S = 5.0
-"""The longest that this delays the start."""
-
 
 async def load_earlier_names(engine: ClientEngine, topic: str, group: str, formerly: str | None) -> list[str]:
     """Return the names under which a group has read a topic before. Log a warning if `group` is such a name itself.
 
-    Call this before the group is joined, because a member ends the rename of its group. After an error, only
-    `formerly` is known.
+    Call this before the group is joined, because a member ends the rename of its group. Raises retriable
+    errors. After another one, only `formerly` is known.
     """
     declared_names = [] if formerly is None else [formerly]
     try:
-        async with timeout(LOOKUP_S):
-            renames = await engine.load_renames()
-    except (KafkaError, TimeoutError) as error:
+        renames = await engine.load_renames()
+    except KafkaError as error:
+        if error.retriable:
+            raise
         log.warning(
             "Group %r cannot load its earlier names: %r. If it was renamed, an inbox does not recognise the events"
-            " of the old name. Fix: restart the service.",
+            " of the old name. Fix: add formerly= with that name.",
             group,
             error,
         )

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from typing import TYPE_CHECKING, cast
 
 from redbroker.admin.reports import ReportRequest
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.engine.interface import require_redis
 
 if TYPE_CHECKING:
@@ -18,9 +16,6 @@ if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
     from redbroker.remote.engine import RemoteEngine
 
-LOOKUP_S = 5.0
-"""The longest that a report delays the start."""
-
 
 async def load_names(
     engine: ClientEngine,
@@ -28,17 +23,20 @@ async def load_names(
     build: Callable[[Engine, ReportRequest], Awaitable[list[str]]],
     request: ReportRequest,
 ) -> list[str]:
-    """Build a report on Redis, or ask a worker for it. It is empty after an error, and with Apache Kafka.
+    """Build a report on Redis, or ask a worker for it. It is empty if the brokers refuse or lack it.
 
-    The caller names `build`, because the index of all reports takes long to import.
+    Raises retriable errors. The caller names `build`, because the index of all reports takes long to import.
     """
-    with suppress(KafkaError, TimeoutError):
-        async with timeout(LOOKUP_S):
-            if not engine.is_remote:
-                return await build(require_redis(engine), request)
-            from redbroker.admin.remote.connection import PortConnection
+    try:
+        if not engine.is_remote:
+            return await build(require_redis(engine), request)
+        from redbroker.admin.remote.connection import PortConnection
 
-            brokers = cast("RemoteEngine", engine).brokers
-            if brokers.are_workers:
-                return await PortConnection(brokers).load_report(report, request.name, **request.options)
-    return []
+        brokers = cast("RemoteEngine", engine).brokers
+        if not brokers.are_workers:
+            return []
+        return await PortConnection(brokers).load_report(report, request.name, **request.options)
+    except KafkaError as error:
+        if error.retriable:
+            raise
+        return []

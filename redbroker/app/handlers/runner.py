@@ -300,6 +300,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         consumer = self.consumer
         done_offsets = self.executor.committable()
         due_steps = consumer._list_due_steps() + self._deleted_topics.list_due_steps()
+        due_steps += self._group_start.list_due_steps()
         for due in consumer.commits.list_due_steps(done_offsets):
             due_steps.append(due._replace(reason=self._transactions.find_delay_reason() or due.reason))
         if self.executor.is_idle and not self.executor.held_back:

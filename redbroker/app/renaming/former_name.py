@@ -52,7 +52,7 @@ REPEATED = frozenset({ErrorCode.NON_EMPTY_GROUP, ErrorCode.STALE_MEMBER_EPOCH, E
 class FormerName:
     """Lets one run of a subscription continue the work of the group `old`.
 
-    `waits_for` says why the subscription has not begun, or is None.
+    `waits_for` says why the subscription has not begun, or is None. `error` is what its last attempt has failed with.
     """
 
     def __init__(self, connection: Connection, *, old: str, new: str, topic: str) -> None:
@@ -61,6 +61,7 @@ class FormerName:
         self._succession = Succession(old, new, topic, process_id=uuid4().hex, host=socket.gethostname())
         self._name = f"Group {new!r} of {topic}"
         self._renewal: asyncio.Task[None] | None = None
+        self.error: KafkaError | None = None
         self.waits_for: str | None = f"it takes over the work of its former name {old!r}"
 
     @property
@@ -74,6 +75,7 @@ class FormerName:
         try:
             await self._wait_and_take_over()
             self.waits_for = None
+            self.error = None
             yield
         finally:
             await self._release()
@@ -110,7 +112,8 @@ class FormerName:
         except MoveLaterError:
             return "another process moves its waiting retries, or a transaction with some of them is still open"
         except KafkaError as error:
-            if error.code is ErrorCode.NON_EMPTY_GROUP:
+            self.error = None if error.code is ErrorCode.NON_EMPTY_GROUP else error
+            if self.error is None:
                 return (
                     f"its former name {self._succession.old!r} still reads the topic. It begins when all processes with"
                     " that name have stopped"

@@ -12,6 +12,10 @@ from uuid import uuid4
 import pytest
 
 from redbroker import RedBroker
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.groups.groups import Groups
+from redbroker.engine.groups.offsets import Offsets
+from redbroker.engine.groups.renames import Renames
 from redbroker.machines import consumer_group
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -98,6 +102,26 @@ async def test_a_group_that_is_meant_as_new_is_warned_once(
     [warning] = list_warnings(caplog)
     assert f"as the group {old!r}" in warning
     assert books.booked == [1, 1, 2, 3]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(("owner", "name"), [(Renames, "load"), (Offsets, "fetch"), (Groups, "list")])
+async def test_the_start_waits_for_each_lookup(
+    valkey: Server, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, owner: type, name: str
+) -> None:
+    async def fail(*arguments: Any, **keywords: Any) -> None:
+        raise KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE)
+
+    books = Books(valkey.url)
+    await books.run("accounting")
+    monkeypatch.setattr(owner, name, fail)
+    async with books.build("ledger") as app:
+        await until(lambda: not app.health()["progressing"], timeout_s=300)
+        assert books.booked == [1]
+        monkeypatch.undo()
+        await books.book_one(app)
+    assert len(list_warnings(caplog)) == 1
+    assert "cannot load" not in caplog.text
 
 
 @pytest.mark.virtual_time
