@@ -406,7 +406,7 @@ def test_lua_computes_no_key(path: Path) -> None:
     longer = {key for key in keys if re.search(rf"\b{key} \.\. (?!\"'\")|(format|gsub|match|sub)\({key}\b", text)}
     declared = "undeclared_shares(" in text or path.stem == "delayed"  # it computes a channel
     assert longer <= ({"shares"} if declared else set())
-    assert not re.search(r"call\('(?!INFO|PUBSUB)[A-Z]+',\s*(ARGV|string\.|'|\w+ \.\.)", text)
+    assert not re.search(r"call\('(?!INFO)[A-Z]+',\s*(ARGV|string\.|'|\w+ \.\.)", text)
 
 
 @for_each(LUA_FILES)

@@ -203,8 +203,9 @@ class Redis(MemoryServer):
             lag_s = 0 if self.acked is None else time.monotonic() - self._stalled_s
             replica = f"slave0:ip={REPLICA},port={PORT},state=online,offset={self.acked or self.offset},lag={lag_s:.0f}"
             return self._info("role:master", f"connected_slaves:{self.has_replica:d}", *[replica] * self.has_replica)
-        if words[:2] == (b"PUBSUB", b"SHARDNUMSUB"):
-            return [words[2], len(self._channels[words[2]])]
+        if name == b"SPUBLISH":
+            super()._run_command_words(*words)
+            return len(self._channels[words[1]])
         if name not in WRITES:
             return super()._run_command_words(*words)
         if self.is_full and name in GROWING and not self._has_written:

@@ -266,12 +266,8 @@ def test_a_worker_that_ends_costs_nothing(valkey: Server, create_service: StartS
 
 
 @pytest.mark.long
-def test_a_redis_user_without_the_command_keeps_the_timeouts(create_service: StartService) -> None:
+def test_the_redis_user_of_apps_is_enough(create_service: StartService) -> None:
     with Server() as server:
-        rules = format_acl_rules("rb", worker=False).split()
-        server.command("ACL", "SETUSER", "app", ">secret", *rules, "-pubsub")
+        server.command("ACL", "SETUSER", "app", ">secret", *format_acl_rules("rb", worker=False).split())
         service = create_service(f"redis://app:secret@{server.address}", server.url)
-        service.start(2).kill()
-        time.sleep(LONGER_THAN_GRACE_S)
-        assert len(service.read("job:report")) == 1
-        assert not server.command("KEYS", "*:presence")
+        service.assert_replaced(service.start(2))

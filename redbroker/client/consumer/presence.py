@@ -108,7 +108,7 @@ class MemberPresence:
             log.debug("Group %r: the presence of its members cannot be checked: %s", self._group, error)
             self._suspects = Suspects()
             return URGENT_CHECK_S if error.retriable else self._absent_backoff.next_delay_s()
-        if not sighting.is_present:  # for example, because the server cannot count subscriptions
+        if not sighting.is_present:  # for example, because a proxy hides the subscriptions
             return self._absent_backoff.next_delay_s()
         if sighting.absent_ids:
             return URGENT_CHECK_S

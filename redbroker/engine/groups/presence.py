@@ -58,7 +58,7 @@ class Presence:
         self._tasks = TaskSet()
 
     def get_channel(self, group: str, member_id: str) -> bytes:
-        """Return the channel to which a member on Redis subscribes. Nothing is published there."""
+        """Return the channel to which a member on Redis subscribes."""
         return b"%b:%b" % (GroupKeys(self._shares.prefix, group).presence, member_id.encode())
 
     async def check(self, group: str, member_id: str, holder: str, suspect_ids: Sequence[str]) -> Sighting:

@@ -24,7 +24,7 @@
 -- USES     clock allow_when_full
 
 local ERA, SUBSCRIBER, CLOSED = '', '=', '-'
-local SAMPLE_SIZE = 16
+local SAMPLE_SIZE = 8
 local FORGOTTEN_MS = 120000 -- an entry without a session and without a check for so long is deleted
 local NOT_PRESENT = {0, 0, 0, ''}
 
@@ -39,10 +39,11 @@ local function delete_entry(id)
   if redis.call('HLEN', presence) == 1 then redis.call('HDEL', presence, ERA) end
 end
 
--- Returns how many connections have subscribed to a member's channel; nil if the server or the user does not allow it.
+-- Returns how many connections have subscribed to a member's channel. Not every Redis user may run PUBSUB, so this
+-- publishes an empty message.
 local function count_subscribers(id)
-  local reply = redis.pcall('PUBSUB', 'SHARDNUMSUB', channels .. id)
-  return type(reply) == 'table' and reply[2] or nil
+  local channel = channels .. id
+  return redis.call('SPUBLISH', channel, '')
 end
 
 -- Returns the run id of this server. It is empty if scripts may not read it, and for the embedded server: that dies
@@ -78,7 +79,7 @@ end
 local function check()
   local _, old_holder = read_entry(member_id)
   local is_present = holder ~= ''
-  if string.sub(holder, 1, 1) == SUBSCRIBER then is_present = (count_subscribers(member_id) or 0) > 0 end
+  if string.sub(holder, 1, 1) == SUBSCRIBER then is_present = count_subscribers(member_id) > 0 end
   if not old_holder and not (is_present and redis.call('HEXISTS', sessions, member_id) == 1) then return NOT_PRESENT end
 
   local run_id = read_run_id()

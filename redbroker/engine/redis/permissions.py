@@ -47,7 +47,6 @@ OPTIONAL_COMMANDS = (
     "CLUSTER NODES",
     "HSCAN",
     "SCAN",
-    "PUBSUB SHARDNUMSUB",
 )
 """What a process can start without. Some managed services forbid these."""
 CORE_COMMANDS = {
@@ -123,11 +122,11 @@ class CheckResult(NamedTuple):
 
 @cache
 def script_commands() -> frozenset[str]:
-    """Return the names of all commands that scripts need."""
+    """Return the names of all commands that scripts call."""
     commands: set[str] = set()
     for lua_script in all_scripts():
         commands.update(COMMAND_IN_SCRIPT.findall(lua_script.source.decode()))
-    return frozenset(commands - {"PUBSUB"})  # scripts do without it, and need only the subcommand in OPTIONAL_COMMANDS
+    return frozenset(commands)
 
 
 def format_acl_rules(prefix: str, *, worker: bool) -> str:

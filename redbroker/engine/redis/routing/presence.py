@@ -1,6 +1,6 @@
 """Keeps the members of this process present on Redis: each subscribes to a channel in the slot of its group.
 
-There is one connection per master, only for this. It receives no messages, so Redis never closes it for a full output
+There is one connection per master, only for this. It receives too little for Redis to close it for a full output
 buffer. This process never closes it for a timeout either: that would make it look dead.
 """
 
@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
+
+import hiredis
 
 from redbroker.base.background import TaskSet, await_shielded
 from redbroker.base.timeouts import timeout
@@ -29,6 +31,22 @@ RETRY_S = 0.2
 REFUSED_RETRY_S = 60.0
 CONNECT_S = 1.0
 NO_HOLDER = ""
+
+
+class PresenceConnection(Connection):
+    """A connection that drops the messages with which checks count the subscribers."""
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Pass each reply to the oldest pending command. Close the connection if Redis has ended a subscription."""
+        try:
+            self._reader.feed(self._buffer, 0, nbytes)  # type: ignore[arg-type]
+            while (reply := self._reader.gets()) is not False:
+                if isinstance(reply, list) and reply[0] in (b"smessage", b"message"):
+                    continue
+                self.last_reply_s = self._loop.time()  # not for messages: proxies count only commands as activity
+                self.pending.popleft().receive(reply)
+        except (hiredis.ProtocolError, IndexError):  # no command awaits the reply that says that a slot has moved
+            self.abort(ConnectionError("an unexpected reply"))
 
 
 class Subscription:
@@ -126,7 +144,11 @@ class RedisPresenceLink:
         """Connect to a master, or return None. The other connections of the process log the reason."""
         try:
             return await open_connection(
-                address, self._access, timeout_s=CONNECT_S, to_master=self._masters.topology.follows_address
+                address,
+                self._access,
+                timeout_s=CONNECT_S,
+                connection_class=PresenceConnection,
+                to_master=self._masters.topology.follows_address,
             )
         except StorageError:
             await asyncio.sleep(CONNECT_S)  # a rejected login must not be repeated fast
@@ -155,11 +177,7 @@ class RedisPresenceLink:
 
 
 async def _request_subscription(connection: Connection, channel: bytes) -> Any:
-    """Send SSUBSCRIBE, and return its reply or an error.
-
-    It has one reply, as any command. If the slot moves later, a reply arrives that no command awaits. That closes the
-    connection, as it should.
-    """
+    """Send SSUBSCRIBE, and return its reply or an error."""
     try:
         async with timeout(CONNECT_S):
             [reply] = await connection.ask(("SSUBSCRIBE", channel))
