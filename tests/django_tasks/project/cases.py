@@ -10,11 +10,11 @@ from django.core import checks
 from django.test import SimpleTestCase
 from django.utils import timezone
 
-from redbroker import JobError
+from redbroker import JobError, Retry
 from redbroker.django_tasks.framework import exceptions, signals, tasks
 from tests.support.servers import wait_until
 
-from .tasks import double, echo, fail, second_time, seen
+from .tasks import call_bank, double, echo, fail, second_time, seen
 
 backend = tasks.default_task_backend
 faulthandler.dump_traceback_later(90, exit=True)  # a run that hangs says where, and leaves no process
@@ -68,6 +68,22 @@ class InMemory(SimpleTestCase):
         result = self.after(second_time.enqueue(dies=False))
         assert (result.status, result.finished_at) == ("READY", None)
         assert self.after(result, 61).return_value == result.id and result.attempts == 2
+
+    def test_an_outage_is_no_failure(self):
+        def receive(task_result, **_):
+            seen.append(task_result.status)
+
+        signals.task_finished.connect(receive)
+        self.addCleanup(signals.task_finished.disconnect, receive)
+        options = {"retry": Retry(on=(), outage_on=(ConnectionError,))}
+        self.enterContext(
+            self.settings(TASKS={"default": {"BACKEND": "redbroker.django_tasks.Backend", "OPTIONS": options}})
+        )
+        self.t = self.enterContext(call_bank.get_backend().app.test(start=timezone.now()))
+        result = self.after(call_bank.enqueue(), 10)
+        assert result.status == "READY" and set(seen) == {"READY"}
+        seen.append("bank is back")
+        assert self.after(result, 5).status == "SUCCESSFUL" and result.attempts == 1
 
     def test_cancel(self):
         result = echo.enqueue(1)

@@ -31,6 +31,12 @@ def fail(how):
     raise {"exit": SystemExit, "key": KeyError}[how]("no")
 
 
+@tasks.task
+def call_bank():
+    if "bank is back" not in seen:
+        raise ConnectionError
+
+
 @tasks.task(takes_context=True)
 def second_time(context, dies):
     if context.attempt == 1:
