@@ -112,7 +112,7 @@ class JobFetcher:
         self._reporter = reporter
         self._limiter = limiter
         self._outages = outages
-        self._parked_count = 0  # how many jobs of the last read were parked at once
+        self._parked_count = 0  # how many jobs of the last read were parked at once, or put back for an outage
         self._now_s = asyncio.get_running_loop().time
         self._rules = ShareRules(locks.limits, committed=True)
         self.reader = store.create_reader(membership.member_id, lambda: self._rules, on_dead, clock.now_s)
@@ -234,7 +234,7 @@ class JobFetcher:
         """
         # Jobs that are parked need no slot. If there were some, more may follow, and other jobs wait behind them.
         is_parking = self._parked_count > 0
-        max_jobs += min(PREFETCH_MAX, 2 * self._parked_count)
+        max_jobs = self._outages.count_lockable(max_jobs + min(PREFETCH_MAX, 2 * self._parked_count))
         self._parked_count = 0
         locked_count = 0
         errors = list[KafkaError]()
@@ -256,7 +256,9 @@ class JobFetcher:
             if locked_count:  # start them now, because a quota can delay the next read
                 self._locks.has_locks.set()
                 self._reporter.has_activity.set()
+                earlier_count = self._outages.count_put_back()
                 self._executor.start_waiting_jobs()
+                self._parked_count += max(0, self._outages.count_put_back() - earlier_count)
             if locked_count >= max_jobs:
                 break
         if errors and not locked_count:

@@ -135,8 +135,8 @@ class JobOutages:
                 self._wants_scout.add(function)
             else:
                 self._unanswered[function].append(job)
+                self._held_since_s[job] = self._clock.now_s()
             self.held[job] = function
-            self._held_since_s.setdefault(job, self._clock.now_s())
         elif retry._lists_as_outage(error):
             self._faulty_keys[key] = None
             if len(self._faulty_keys) > FAULTY_MAX:

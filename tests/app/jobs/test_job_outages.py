@@ -18,6 +18,8 @@ from redbroker import Job, RedBroker, Retry, TryAgain, outbox_tables
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.queues import load_snapshot
 from redbroker.app.jobs.job_outages import HELD_MAX, HOLD_S
+from redbroker.engine.interface import require_redis
+from redbroker.engine.shares.shares import Acknowledgement
 from tests.support.apps import instance_of
 from tests.support.engines import records_in
 from tests.support.postgres import Postgres
@@ -162,6 +164,37 @@ async def test_other_functions_go_on_and_do_not_end_the_outage(valkey: Server, c
 
 
 @pytest.mark.virtual_time
+async def test_few_reads_reach_a_job_behind_the_backlog_of_an_outage(valkey: Server) -> None:
+    bank = Bank()
+    service = Service(valkey.url, bank, partitions=1)
+    async with service.app:
+        runner = instance_of(service.app).jobs[0]
+        await runner.pause(True)
+        await asyncio.gather(*map(service.charge.send, range(3_000)))
+        await service.other.send(1)
+        await runner.pause(False)
+        await until(lambda: bank.others)
+        assert runner._fetcher._read_count < 30
+
+
+@pytest.mark.virtual_time
+async def test_held_jobs_whose_locks_are_lost_end_their_outage(valkey: Server) -> None:
+    service = Service(valkey.url, Bank(), "worker", lock="5s")
+    async with service.app:
+        await service.send(range(3))
+        await asyncio.sleep(10)
+        await instance_of(service.app).jobs[0].pause(True)
+        engine = require_redis(service.app.connection.engine)
+        for partition in instance_of(service.app).jobs[0]._locks.partitions:
+            share = engine.shares.of(*partition.share.topic_partition, "work")
+            accepts = [Acknowledgement("accept", offset, offset) for offset in sorted(partition.jobs)]
+            await share.acknowledge(partition.member_id, partition._limits, accepts)
+        await until(lambda: service.health["outage"] is None, 5)
+        assert service.health["reruns"]["lost_lock"] == 3
+        assert service.health["waiting"] == 0
+
+
+@pytest.mark.virtual_time
 @KINDS
 @pytest.mark.parametrize(("concurrency", "faulty_count"), [(1, 1), (1, HELD_MAX + 2), (16, 1), (16, 20)])
 async def test_jobs_that_fail_while_others_succeed_use_their_attempts(
@@ -292,6 +325,7 @@ async def test_try_again_and_errors_that_are_not_listed_use_attempts(valkey: Ser
         await until(lambda: app.health()["queues"][0]["dead"] == 2, 10)
 
 
+@pytest.mark.long
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("seed", range(4))
 async def test_no_good_job_is_lost_or_buried_in_random_outages(valkey: Server, seed: int) -> None:
@@ -377,9 +411,11 @@ def own_postgres() -> Iterator[Postgres]:
         yield postgres
 
 
-def declare_booking(app: RedBroker, url: str, note_call: Callable[[Job], None]) -> tuple[Any, Any]:
+def declare_booking(
+    app: RedBroker, url: str, note_call: Callable[[Job], None], *, own_process: bool
+) -> tuple[Any, Any]:
     """Return a job function that inserts its number within the inbox, and its engine."""
-    queue = app.queue("work", retry=Retry(attempts=1))
+    queue = app.queue("work", concurrency=4, retry=Retry(attempts=1))
     insert = sqlalchemy.text("INSERT INTO bookings VALUES (:number)")
     if "asyncpg" in url:
         async_engine = create_async_engine(url)
@@ -396,7 +432,7 @@ def declare_booking(app: RedBroker, url: str, note_call: Callable[[Job], None]) 
     engine = sqlalchemy.create_engine(url)
     inbox = app.inbox(engine)
 
-    @queue.function
+    @queue.function(own_process=own_process)
     def book(number: int, job: Job) -> None:
         note_call(job)
         with engine.begin() as db:
@@ -406,9 +442,9 @@ def declare_booking(app: RedBroker, url: str, note_call: Callable[[Job], None]) 
     return book, engine
 
 
-@pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])
+@pytest.mark.parametrize(("driver", "own_process"), [("psycopg", False), ("psycopg", True), ("asyncpg", False)])
 async def test_jobs_wait_for_the_database_of_an_inbox_without_an_option(
-    valkey: Server, own_postgres: Postgres, driver: str
+    valkey: Server, own_postgres: Postgres, tmp_path: Path, driver: str, own_process: bool
 ) -> None:
     url = own_postgres.new_database(driver)
     referee = sqlalchemy.create_engine(url.replace(driver, "psycopg"), poolclass=sqlalchemy.NullPool)
@@ -418,8 +454,13 @@ async def test_jobs_wait_for_the_database_of_an_inbox_without_an_option(
         outbox_tables(metadata)
         metadata.create_all(db)
     app = RedBroker(valkey.url)
-    attempts: list[int] = []
-    book, engine = declare_booking(app, url, lambda job: attempts.append(job.attempt))
+    journal = tmp_path / "attempts"
+
+    def note_call(job: Job) -> None:
+        with journal.open("a") as file:
+            file.write(f"{job.attempt}\n")
+
+    book, engine = declare_booking(app, url, note_call, own_process=own_process)
 
     def get_health() -> Any:
         return app.health()["queues"][0]
@@ -432,7 +473,7 @@ async def test_jobs_wait_for_the_database_of_an_inbox_without_an_option(
         for number in range(20, 200):
             await book.send(number)
         await until(lambda: get_health()["outage"] and get_health()["outage"]["seconds"] > 1)
-        assert len(attempts) - 20 <= 16 + HELD_MAX
+        assert len(journal.read_text().split()) - 20 <= 4 + HELD_MAX
         await asyncio.to_thread(own_postgres.start)
         await until(lambda: get_health()["handled"] + get_health()["dead"] == 200)
         assert get_health()["outage"] is None
@@ -441,4 +482,4 @@ async def test_jobs_wait_for_the_database_of_an_inbox_without_an_option(
         await disposal
     with referee.connect() as db:
         assert sorted(db.exec_driver_sql("SELECT number FROM bookings").scalars()) == list(range(200))
-    assert set(attempts) == {1}
+    assert set(journal.read_text().split()) == {"1"}
