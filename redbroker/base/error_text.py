@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+import re
 import time
 import traceback
 from collections.abc import Callable, Hashable
@@ -16,6 +17,9 @@ from redbroker.base.tracebacks import Line, list_lines, list_linked_errors
 
 PACKAGE = Path(__file__).parents[1]
 INTERNAL_FOLDERS = (str(PACKAGE / "app"), str(PACKAGE / "client"), str(Path(asyncio.__file__).parent))
+FRAME = re.compile(r'^[ |]*File "(.+)", line (\d{1,9}), in (.+)$', re.MULTILINE)
+STANDARD_FILE = re.compile(r"/lib(64)?/python3\.\d+t?/|\\Lib\\")
+"""Matches a file of the standard library on any machine."""
 FAILURES_MAX = 1_000
 SHARED_S = 3_600.0
 """After this time, a traceback is logged again, because the log may no longer have the first one."""
@@ -79,10 +83,15 @@ def format_error_location(error: BaseException) -> str:
     That is the last line of the user's own code, and not one of a library. If there is none, the result is empty.
     """
     line = _find_own_line(error)
-    if line is None:
-        return ""
-    file, number, function = line
-    return f" ({Path(file).name}:{number} in {function})"
+    return "" if line is None else f" ({_format_line(line)})"
+
+
+def parse_error_location(traceback_text: str) -> str:
+    """Return the last line of the user's code in a stored traceback, as `app.py:14 in total_of`, or an empty string."""
+    for file, number, function in reversed(FRAME.findall(traceback_text)):
+        if is_own_file(file) and not STANDARD_FILE.search(file):
+            return _format_line((file, int(number), function))
+    return ""
 
 
 def format_traceback(error: BaseException, bytes_max: int) -> str:
@@ -102,6 +111,11 @@ def format_traceback(error: BaseException, bytes_max: int) -> str:
     if beginning.splitlines()[0] in end or beginning_bytes > bytes_max // 2:
         return end
     return beginning + _keep_end(text, bytes_max - beginning_bytes)
+
+
+def _format_line(line: Line) -> str:
+    file, number, function = line
+    return f"{Path(file).name}:{number} in {function}"
 
 
 def _keep_end(text: str, bytes_max: int) -> str:

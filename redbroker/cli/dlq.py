@@ -110,6 +110,7 @@ def _list_newest(settings: Settings, topic_name: str, count: int, output: Format
                 "attempts": row["attempts"],
                 "resent": "yes" if row["resent"] else None,
                 "dismissed": "yes" if row["dismissed"] else None,
+                "raised at": row["error_location"],
                 "cause": row["cause"][:CAUSE_CHARS_MAX],
             }
             for row in rows
@@ -144,6 +145,7 @@ def _summarize(dead_letter: DeadLetter, group: str) -> dict[str, Any]:
         "group": group,
         "attempts": dead_letter.history.attempts,
         "cause": dead_letter.get_failure_header("cause"),
+        "error_location": dead_letter.error_location or None,
     }
 
 
@@ -211,6 +213,8 @@ def _format_page(dead_letter: DeadLetter, group: str, record: Record) -> Iterato
     """Yield the lines that show a dead letter to people. `record` is its record, decoded if it has a schema."""
     history = dead_letter.history
     yield f"cause      {dead_letter.get_failure_header('cause')}"
+    if dead_letter.error_location:
+        yield f"raised at  {dead_letter.error_location}"
     yield f"failed     {format_time(record.timestamp)}, attempt {history.attempts} of group {group}"
     origin = format_record_position(history.topic, history.partition, history.offset)
     yield f"came from  {origin}, {format_time(history.timestamp_ms)}"

@@ -84,7 +84,8 @@ def _render_outcome(line: Line, outcome: Outcome, group_chars: int) -> Iterator[
         facts.append(f"attempt {outcome.attempts}" if is_running else format_count(outcome.attempts, "failed attempt"))
     if outcome.due_ms is not None:
         facts.append(f"due {format_time(outcome.due_ms)}")
-    facts += filter(None, (outcome.error, outcome.detail))
+    error = f"{outcome.error} ({outcome.error_location})" if outcome.error_location else outcome.error
+    facts += filter(None, (error, outcome.detail))
     style = "yellow" if outcome.is_unexpected else STATE_STYLES.get(outcome.state, "")
     row = Text.assemble(
         f"{INDENT}{escape_controls(outcome.group):<{group_chars}}  ",
@@ -197,6 +198,7 @@ def _build_outcome_fields(outcome: Outcome) -> dict[str, Any]:
         "state": outcome.state,
         "attempts": outcome.attempts,
         "error": outcome.error or None,
+        "error_location": outcome.error_location or None,
         "detail": outcome.detail or None,
         "repair_warning": outcome.repair_warning or None,
         "resend_command": outcome.resend_command or None,

@@ -12,7 +12,14 @@ import pytest
 import sqlalchemy as sa
 
 from redbroker import RedBroker
-from redbroker.base.error_text import SHARED_S, LoggedTracebacks, format_error, format_error_location, format_traceback
+from redbroker.base.error_text import (
+    SHARED_S,
+    LoggedTracebacks,
+    format_error,
+    format_error_location,
+    format_traceback,
+    parse_error_location,
+)
 
 
 class SilentError(Exception):
@@ -114,3 +121,20 @@ def test_a_service_is_no_library_wherever_it_is(file: str) -> None:
     RedBroker("embedded:").topic("orders").subscribe(group="g")(service["bill"])
     error = raised_by(functools.partial(service["bill"], "nothing"))
     assert format_error_location(error) == f" ({Path(file).name}:2 in bill)"
+
+
+@pytest.mark.parametrize("bytes_max", [600, 3_000, 100_000])
+@pytest.mark.parametrize("fail", [lambda: json.loads("{"), lambda: sa.create_engine("sqlite:////no/db").connect()])
+def test_a_stored_traceback_gives_the_location_that_the_log_shows(fail: Callable[[], object], bytes_max: int) -> None:
+    with pytest.raises((ValueError, sa.exc.OperationalError)) as failure:
+        fail()
+    location = parse_error_location(format_traceback(failure.value, bytes_max))
+    assert location.endswith("in <lambda>")
+    assert f" ({location})" == format_error_location(failure.value)
+
+
+def test_the_standard_library_of_another_machine_is_no_location() -> None:
+    own_frame = '  File "/app/shop.py", line 3, in bill\n'
+    standard_frame = '  File "/opt/other/lib/python3.13/json/decoder.py", line 9, in decode\n'
+    assert parse_error_location(own_frame + standard_frame) == "shop.py:3 in bill"
+    assert parse_error_location(standard_frame) == ""

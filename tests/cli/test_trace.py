@@ -73,10 +73,15 @@ def test_a_trace_shows_the_group_that_has_failed_and_its_command_repairs_it(stor
     asyncio.run(run_shop(storage.unix_url, handled, is_broken=True))
     lines = command("trace", "order-7").lines
     assert lines[0].endswith("  orders:0:0")
+    source_lines = [line.strip() for line in Path(__file__).read_text().splitlines()]
+    line_number = source_lines.index('raise ValueError("no address")') + 1
+    location = f"test_trace.py:{line_number} in ship"
+    assert location in command("dlq", "list", "orders.dlq").lines[-1]
+    assert f"raised at  {location}" in command("dlq", "show", "orders.dlq").lines
     assert lines[1:6] == [
         "  two books",
         "  billing   done",
-        "  shipping  dead       1 failed attempt; ValueError: no address",
+        f"  shipping  dead       1 failed attempt; ValueError: no address ({location})",
         "    see:    redbroker dlq show orders.dlq 0:0",
         "    repair: redbroker dlq resend orders.dlq 0:0 --only-failed-group",
     ]
@@ -87,6 +92,7 @@ def test_a_trace_shows_the_group_that_has_failed_and_its_command_repairs_it(stor
         "state": "dead",
         "attempts": 1,
         "error": "ValueError: no address",
+        "error_location": location,
         "detail": None,
         "repair_warning": None,
         "resend_command": None,

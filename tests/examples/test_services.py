@@ -67,7 +67,7 @@ def find_and_repair_order(read_log: Callable[[], str], carriers: Path) -> None:
     trace = run_as_on_page("trace.md", "trace order-1042")
     run_as_on_page("dead-letters.md", "dlq list payments.dlq")
     run_as_on_page("dead-letters.md", "dlq show payments.dlq 2:0")
-    [(line, name)] = re.findall(r"3 failed attempts; .*no carrier for IT: add a line such as (\S+) to (.+)", trace)
+    [(line, name)] = re.findall(r"3 failed attempts; .*no carrier for IT: add a line such as (\S+) to (\S+)", trace)
     [repair] = re.findall(r"repair: redbroker (.+)", trace)
     assert name == carriers.name
     with carriers.open("a") as file:

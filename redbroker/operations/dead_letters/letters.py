@@ -12,6 +12,7 @@ from redbroker.admin.counts import count_records_between
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
 from redbroker.app.retries import HEADER_PREFIX, History, parse_history
+from redbroker.base.error_text import parse_error_location
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.retry_topics import RESUME_HEADERS
 from redbroker.base.types import split_into_chunks
@@ -62,6 +63,11 @@ class DeadLetter(NamedTuple):
         group = self.get_failure_header("group")
         renames_in_code = [rename for rename in renames if rename.get("in_code")]
         return find_new_name(renames_in_code, group, self.source) or group
+
+    @property
+    def error_location(self) -> str:
+        """The user's line in its traceback, as `app.py:14 in total_of`. It is empty if that is not known."""
+        return parse_error_location(self.get_failure_header("traceback"))
 
     @property
     def source(self) -> str:

@@ -44,6 +44,7 @@ class Copy(NamedTuple):
     error: str = ""
     names_other_origin: bool = False
     """Whether its headers name another record than `original`, because a handler has passed on failure headers."""
+    error_location: str = ""
 
     @property
     def is_repair(self) -> bool:
@@ -62,7 +63,8 @@ def classify_record(topic: Topic, partition: int, record: Record) -> Copy:
         return _build_failure("retry", position, record, history, cause)
     if dead_letter := parse_dead_letter(topic, partition, record):
         cause = dead_letter.get_failure_header("cause")
-        return _build_failure("dead letter", position, record, dead_letter.history, cause)
+        copy = _build_failure("dead letter", position, record, dead_letter.history, cause)
+        return copy._replace(error_location=dead_letter.error_location)
     if original := _find_resent_original(record, topic.name):
         return Copy("resent", position, record, original)
     if history.attempts and not history.due_ms:  # a client has sent a dead letter again, with all its headers

@@ -74,6 +74,8 @@ class Outcome:
     """The failed attempts since the record was last sent or resent. For a job that runs, also the current one."""
     error: str = ""
     """The class and message of the last known failure."""
+    error_location: str = ""
+    """The user's line that has raised `error`, if the state is "dead" and the dead letter shows it."""
     due_ms: int | None = None
     """When the next attempt is due, if it is delayed or retrying."""
     retry: RecordPosition | None = None

@@ -115,6 +115,7 @@ def decide_outcome(
         if detail == HANDLED_AGAIN and (in_backlog := _describe_backlog(progress, deliveries)):
             detail = f"It was sent again. {in_backlog.detail}"
         outcome = Outcome(progress.group, "dead", newest_open.attempts, newest_open.error, detail=detail)
+        outcome = replace(outcome, error_location=newest_open.error_location)
     else:
         outcome = _describe_unfinished(progress, newest_open)
 
