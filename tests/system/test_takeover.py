@@ -59,6 +59,14 @@ class Service:
         async with app.sending():
             await asyncio.gather(*(orders.send(order, partition=partition) for partition in range(PARTITIONS)))
 
+    async def send_steadily(self, duration_s: float) -> None:
+        app = RedBroker(self._sender_url)
+        orders = app.topic("orders", value=str, partitions=PARTITIONS)
+        end_s = time.monotonic() + duration_s
+        async with app.sending():
+            while time.monotonic() < end_s:
+                await asyncio.gather(*(orders.send("load", partition=partition) for partition in range(PARTITIONS)))
+
     async def _send_job(self) -> None:
         app = RedBroker(self._sender_url)
         exports = app.queue("exports", value=str)
@@ -148,6 +156,14 @@ def close_all_connections(server: Server) -> None:
 def test_others_continue_the_work_of_a_killed_process(valkey: Server, create_service: StartService) -> None:
     service = create_service(valkey.url)
     service.assert_replaced(service.start(2))
+
+
+@pytest.mark.long
+def test_a_process_is_killed_between_its_transactions_or_in_one(valkey: Server, create_service: StartService) -> None:
+    service = create_service(valkey.url)
+    victim = service.start(2)
+    asyncio.run(service.send_steadily(duration_s=1))
+    service.assert_replaced(victim)
 
 
 @pytest.mark.long
@@ -247,6 +263,7 @@ def test_a_failover_in_a_cluster_costs_nothing(cluster: Cluster, create_service:
     service = create_service(cluster.url)
     process = service.start(2)
     cluster.failover(key_slot(b"{g:exports}"))
+    wait_until(cluster.healthy, what="the former master is a replica")
     cluster.failover(key_slot(b"{g:shipping}"))
     service.assert_nothing_lost()
     service.assert_replaced(process)

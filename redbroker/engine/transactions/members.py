@@ -7,10 +7,12 @@ aborted at once. Otherwise consumers would wait for it until its time-out.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from redbroker.base.errors import KafkaError
 from redbroker.machines.transaction import ONGOING
 
 if TYPE_CHECKING:
@@ -26,10 +28,17 @@ def transactional_id_of(group: str, member: str) -> str:
 
 
 async def abort_member_transactions(transactions: Transactions, group: str, members: Collection[str]) -> None:
-    """Abort the open transactions of members that the group has removed, or that a snapshot has brought back."""
+    """Abort the open transactions of members that the group has removed, or that a snapshot has brought back.
+
+    If a member has died after it decided the outcome, the missing markers are written.
+    """
 
     async def abort(name: str) -> None:
         transaction = await transactions.get(name)
+        if transaction is not None and transaction.is_ending:
+            with contextlib.suppress(KafkaError):  # this process goes on writing them
+                await transactions.finish(name)
+            return
         # An unrelated producer may have an id of the same form. So abort only a transaction that includes this group.
         if transaction is None or transaction.state != ONGOING or group not in transaction.groups:
             return
