@@ -150,7 +150,7 @@ class Engine:
         return await self.renames.load()
 
     async def store_group_reports(self, group: str, part: GroupPart, reports: Mapping[str, bytes]) -> None:
-        """Store what a member tells operators, by name. An empty report deletes that name. Raises KafkaError."""
+        """Store reports for operators, by name. An empty report deletes that name. Raises KafkaError."""
         await self.activity.store(group, part, reports)
 
     # The parts are imported when an engine opens: importing its name stays cheap.

@@ -138,7 +138,7 @@ class RemoteEngine:
         return renames
 
     async def store_group_reports(self, group: str, part: GroupPart, reports: Mapping[str, bytes]) -> None:
-        """Store what a member tells operators, by name. Kafka and workers of 0.9 store nothing. Raises KafkaError."""
+        """Store reports for operators, by name. Kafka and workers of 0.9 store nothing. Raises KafkaError."""
         if not self.brokers.has_api("store_activity"):
             return
         response = await self.brokers.ask(

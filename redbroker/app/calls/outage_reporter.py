@@ -1,4 +1,4 @@
-"""Tells operators that a member waits for an outage: see `redbroker/engine/groups/outage_reports.py`."""
+"""Reports to operators that a member waits for an outage: see `redbroker/engine/groups/outage_reports.py`."""
 
 from __future__ import annotations
 

@@ -14,7 +14,6 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.app.jobs.levels import PriorityOrder
 from redbroker.app.jobs.locked_partition import SEND_INTERVAL_S
 from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -23,6 +22,7 @@ from redbroker.base.progress import DueStep
 from redbroker.base.timeouts import timeout
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.engine.shares.reader import Delivery, ShareRules
+from redbroker.jobs.levels import PriorityOrder
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.executor import JobExecutor

@@ -11,12 +11,12 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
-from redbroker.app.jobs.levels import PriorityOrder
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.shares.parking import NONE_PARKED
+from redbroker.jobs.levels import PriorityOrder
 from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.store import LIMITED_FUNCTIONS_MAX, PARKED_PER_CALL_MAX
 

@@ -1,4 +1,4 @@
-"""StoreActivity: Stores what a member of the SDK tells operators, such as an outage. Kafka does not have this API.
+"""StoreActivity: Stores the reports of a member of the SDK, such as an outage. Kafka does not have this API.
 
 * `part` says which kind of reports they are. One that this worker does not know is UNSUPPORTED_VERSION.
 * An empty report deletes the one with its name. Nothing is stored for a group that does not exist.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from redbroker.app.jobs.levels import PriorityOrder
+from redbroker.jobs.levels import PriorityOrder
 
 
 def test_each_level_comes_first_as_often_as_its_weight() -> None:
