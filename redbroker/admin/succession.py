@@ -7,7 +7,7 @@ Each process of the new name calls `take_over_group` before it joins, and again 
     3. store the rename
     4. copy the offsets of the new group back, marked as `FOLLOWS`. After a rollback, the old name continues there
 
-The mark tells a copy from progress of the old name. So step 2 never undoes a reset of the new group, and each step can
+The mark sets a copy apart from progress of the old name. So step 2 never undoes a reset of the new group. Each step can
 be repeated, by any number of processes at once.
 """
 
