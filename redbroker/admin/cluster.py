@@ -54,6 +54,11 @@ class Cluster(Protocol):
     """Whether `remove_delayed` has an effect. Kafka's requests do not know delayed jobs."""
 
     @property
+    def decompressed_bytes_max(self) -> int:
+        """The largest batch that a reader unpacks: what a worker accepts. The SDK has the default of that setting."""
+        return self.settings.frame_bytes_max
+
+    @property
     def security(self) -> ClusterSecurity:
         """The users, ACLs and quotas."""
 

@@ -79,7 +79,7 @@ class Reader:
         self.topic = topic
         self.next_offsets = starts
         self.ends = ends
-        self.bytes_max = cluster.settings.frame_bytes_max
+        self.bytes_max = cluster.decompressed_bytes_max
         self.timeout_s = cluster.settings.storage_timeout_ms / 1_000
         self.unstable_count = 0  # records before `ends` that are not read, because a transaction before them is open
         self.failed_since_s: dict[int, float] = {}  # partition -> time of its first failed read in a row
