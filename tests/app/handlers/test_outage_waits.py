@@ -245,12 +245,13 @@ async def test_a_stop_does_not_wait_and_leaves_the_records_to_the_next_process(
 
 async def test_a_member_without_retries_outlasts_its_time_limits_and_shares_its_partitions(valkey: Server) -> None:
     options: dict[str, Any] = {"partitions": 2, "attempts": 1, "dlq": None, "max_poll_interval_ms": 20_000}
+    options["stuck_after_s"] = 15
     shop = Shop(valkey.url, **options)
     shop.is_away = True
     other = Shop(valkey.url, **options)
     async with shop.app:
         await shop.send(range(200))
-        await asyncio.sleep(400)
+        await asyncio.sleep(45)
         assert shop.app.health()["healthy"]
         assert (shop.health["partitions"], shop.health["stalls"]) == (2, [])
         assert not any(shop.health["reruns"].values())
