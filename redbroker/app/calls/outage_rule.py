@@ -1,4 +1,4 @@
-"""The rule that tells an outage from the fault of one record or job. It has no clock, and does no I/O.
+"""The rule that distinguishes an outage from the fault of one record or job. It has no clock, and does no I/O.
 
 A call has failed with an error that an outage can cause. Its work, a record or a job, is then a suspect: it runs again
 without using an attempt. Only a contradiction shows that the work itself is at fault:

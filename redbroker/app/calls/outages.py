@@ -106,7 +106,7 @@ class Dependency:
             self._wake(waiting_work, is_probe=False)
 
     def forget(self, work: Hashable) -> None:
-        """Drop what is known of `work`. Without any suspect, nobody can tell whether the outage goes on."""
+        """Drop what is known of `work`. Without any suspect, no call shows whether the outage goes on."""
         self.rule.forget(work)
         if not self.rule.suspects:
             self._end("nothing waits for the outage any more, after %.1f s.")

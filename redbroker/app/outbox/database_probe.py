@@ -1,4 +1,4 @@
-"""Tells whether an error comes from a lost connection, and whether the databases of an app can be reached."""
+"""Finds out whether an error comes from a lost connection, and whether the databases of an app can be reached."""
 
 from __future__ import annotations
 
