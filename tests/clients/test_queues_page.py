@@ -30,7 +30,9 @@ def read_blocks(page: str, language: str = "python") -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", (GUIDES / page).read_text(), re.M | re.S)
 
 
-FIRST, TASKS, WEB, RETRY, DELAY, SCHEDULE, UNIQUE, RESULT, LIMITS, TESTS, QUEUES, SHIPPING = read_blocks("queues.md")
+FIRST, TASKS, WEB, RETRY, OUTAGE, DELAY, SCHEDULE, UNIQUE, RESULT, LIMITS, TESTS, QUEUES, SHIPPING = read_blocks(
+    "queues.md"
+)
 
 
 async def run_blocks(*blocks: str, names: dict[str, Any] | None = None) -> dict[str, Any]:
@@ -90,6 +92,15 @@ async def test_a_job_is_retried_after_10_and_20_seconds() -> None:
             failure_counts.append(len(t.failures))
         assert failure_counts == [1, 2, 2, 3, 3]
         assert len(await t.records("tasks.dlq")) == 1
+
+
+async def test_a_job_waits_for_an_outage_longer_than_its_attempts_would_last() -> None:
+    names = await run_blocks(TASKS, OUTAGE)
+    async with names["app"].test() as t:
+        await names["send_receipt"].send(7)
+        await t.advance(30)
+        assert "the mail server" in names["app"].health()["queues"][0]["outage"]["reason"]
+        assert not await t.records("tasks.dlq")
 
 
 async def test_delayed_and_unique_jobs_and_a_result(capsys: pytest.CaptureFixture[str]) -> None:
