@@ -95,7 +95,7 @@ async def test_a_job_is_retried_after_10_and_20_seconds() -> None:
 
 
 async def test_a_job_waits_for_an_outage_longer_than_its_attempts_would_last() -> None:
-    names = await run_blocks(TASKS, OUTAGE)
+    names = await run_blocks(TASKS, RETRY, OUTAGE)
     async with names["app"].test() as t:
         await names["send_receipt"].send(7)
         await t.advance(30)
