@@ -115,6 +115,13 @@ class Service:
         assert self.measure_takeover_s(since_s=time.time()) < TAKEOVER_S
         assert not self.read("lost")
 
+    def close(self) -> None:
+        for process in self.processes.values():
+            process.kill()
+            process.wait()
+        if self._url.startswith("embedded:"):  # its server outlives killed processes, but not the last that disconnects
+            asyncio.run(self._send_orders("last"))
+
     def assert_nothing_lost(self) -> None:
         time.sleep(LONGER_THAN_GRACE_S)
         assert self._do_all_read()
@@ -135,9 +142,7 @@ def create_service(tmp_path: Path) -> Iterator[StartService]:
 
     yield create
     for service in services:
-        for process in service.processes.values():
-            process.kill()
-            process.wait()
+        service.close()
 
 
 @contextlib.contextmanager

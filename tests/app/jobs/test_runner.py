@@ -28,6 +28,7 @@ from redbroker.app.retries import Retry
 from redbroker.client.errors import DeliveryError
 from redbroker.engine.shares.reader import ShareReader
 from redbroker.engine.shares.shares import ShareLimits
+from redbroker.machines.presence import GRACE_S
 from redbroker.wire.records import iter_records
 from tests.support.apps import host_of, instance_of
 from tests.support.engines import read_partition
@@ -530,6 +531,7 @@ async def test_if_a_process_is_killed_the_others_continue_in_all_partitions(valk
                 break
             await asyncio.sleep(0.02)
         taken = worker.of("began")
+        grace_end_s = time.time() + GRACE_S
         worker.process.kill()
         await worker.process.wait()
         killed_s = time.monotonic()
@@ -543,7 +545,8 @@ async def test_if_a_process_is_killed_the_others_continue_in_all_partitions(valk
         assert {attempt for number, attempt in service.began if number in taken} == {2}
         for number in taken:
             earliest_lock_end_s = sent_s[number] + 3 - 0.001  # a lock counts whole milliseconds
-            assert service.last_began_s[number] >= earliest_lock_end_s, "no job runs again before its lock ends"
+            earliest_s = min(earliest_lock_end_s, grace_end_s)
+            assert service.last_began_s[number] >= earliest_s, "no job runs again before its lock or the grace ends"
 
 
 @pytest.mark.system
