@@ -88,7 +88,7 @@ async def test_a_member_that_has_left_can_die_while_it_finishes_its_jobs(engine:
 
 async def test_nothing_stays_of_members_that_have_ended(engine: Engine, valkey: Server) -> None:
     valkey.command("HSET", KEY, "vanished", "other:1 +c 1")
-    assert not (await check(engine, "stranger")).is_present
+    assert not (await check(engine, "unknown")).is_present
     await check(engine, "a")
     for member_id in "ab":
         await engine.presence.forget("q", member_id)
