@@ -73,11 +73,14 @@ class _Offsets(NamedTuple):
     """As they are stored, for compare and set."""
 
 
-async def is_pending(engine: Engine, succession: Succession) -> bool:
-    """Return whether the old name has read the topic, and the new one has not taken that over."""
+async def is_stored(engine: Engine, succession: Succession) -> bool:
+    """Return whether the rename is stored, and holds."""
     link = await engine.renames.find_link(succession.old, succession.topic)
-    if link is not None and link.new == succession.new:
-        return False
+    return link is not None and link.new == succession.new
+
+
+async def has_old_work(engine: Engine, succession: Succession) -> bool:
+    """Return whether the old name reads the topic, or has offsets in it."""
     group = await engine.groups.get(succession.old)
     if group is None:
         return False
@@ -203,8 +206,7 @@ async def _align_offsets(engine: Engine, succession: Succession) -> None:
         if ahead:
             await _store_commits(engine, new, ahead, new_offsets)
             continue
-        link = await engine.renames.find_link(old, topic)
-        if link is None or link.new != new:
+        if not await is_stored(engine, succession):
             await engine.renames.store_link(old, new, topic, since_ms=int(time.time() * 1000))
         copies = []
         for partition, commit in new_offsets.commits.items():

@@ -200,3 +200,8 @@ async def test_a_group_that_others_change_has_a_line(alice: Alice) -> None:
     assert await alice("StoreRename", group_id="billing", new_group_id="invoices") == "store rename billing invoices"
     deleted = [{"name": "orders", "partitions": [{"partition_index": 0}]}]
     assert await alice("OffsetDelete", group_id="billing", topics=deleted) == "delete offsets billing orders:0"
+    await alice.worker.topic("fees")
+    succession = {"group_id": "bills", "former_group_id": "invoices", "topic": "fees", "process_id": "p", "host": "h"}
+    assert await alice("ContinueGroup", **succession) == "store rename invoices bills", "also without offsets"
+    assert not await alice("ContinueGroup", **succession), "a renewal"
+    assert not await alice("ContinueGroup", **succession, release=True)

@@ -116,7 +116,7 @@ class FormerName:
             if self.error is None:
                 return (
                     f"its former name {self._succession.old!r} still reads the topic. It begins when all processes with"
-                    " that name have stopped"
+                    " that name have stopped. If they belong to another service, remove formerly"
                 )
             if not error.retriable and error.code not in REPEATED:
                 raise

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.admin.succession import NOT_RESERVED, Succession, is_pending, release_group, take_over_group
+from redbroker.admin.succession import NOT_RESERVED, Succession, has_old_work, is_stored, release_group, take_over_group
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
@@ -53,14 +53,15 @@ async def continue_group(request: Any, ctx: RequestContext) -> Any:
         process_id=request.process_id,
         host=request.host[:NAME_CHARACTERS_MAX],
     )
-    was_pending = await is_pending(ctx.engine, succession)
-    if not was_pending and not ctx.allows(Permission.READ_GROUP, succession.old, quiet=True):
+    was_stored = await is_stored(ctx.engine, succession)
+    is_pending = not was_stored and await has_old_work(ctx.engine, succession)
+    if not is_pending and not ctx.allows(Permission.READ_GROUP, succession.old, quiet=True):
         return API.Response(member_epoch=NOT_RESERVED)
     ctx.require(Permission.READ_GROUP, succession.old)
     if request.release:
         await release_group(ctx.engine, succession)
         return API.Response(member_epoch=NOT_RESERVED)
     epoch = await take_over_group(ctx.engine, succession)
-    if was_pending and epoch != NOT_RESERVED:
+    if not was_stored and epoch != NOT_RESERVED:
         await ctx.cluster.caller.audit_change("store rename", group=succession.old, to=succession.new)
     return API.Response(member_epoch=epoch)

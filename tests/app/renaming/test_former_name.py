@@ -154,6 +154,7 @@ async def test_a_rolling_deploy_is_ready_while_it_waits(valkey: Server, caplog: 
             await new_process.enter_async_context(new)
             await until(lambda: "still reads" in new.health()["subscriptions"][0]["waits_for"])
             assert (new.health()["healthy"], new.health()["subscriptions"][0]["state"]) == (True, "waiting")
+            assert "remove formerly" in new.health()["subscriptions"][0]["waits_for"]
         await service.send(new)
         await until(lambda: len(service.groups) == 2)
     assert service.groups == {0: "old", 1: "new"}
@@ -316,6 +317,15 @@ async def test_a_former_name_that_never_existed_has_no_effect(caplog: pytest.Log
         assert [group.name for group in await instance_of(app).connection.engine.groups.list()] == ["new"]
     assert handled == [1]
     assert not list_warnings(caplog)
+
+
+@pytest.mark.virtual_time
+async def test_the_warning_names_the_right_name_after_a_typo(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+    service = Service(valkey.url)
+    await service.run_once("old")
+    await service.run_once("new", "odl")
+    [warning] = list_warnings(caplog)
+    assert "formerly='old'" in warning
 
 
 def test_one_app_cannot_have_both_names() -> None:
