@@ -22,8 +22,7 @@ def make_job(at: float, by: str, type_: str) -> dict:
 
 
 def make_change(at: float, type_: str, process: str) -> dict:
-    by = process if type_ == "begin" else "stage"
-    return {"at": at, "by": by, "f": "process", "type": type_, "process": process, "is_timed": True}
+    return {"at": at, "by": "stage", "f": "process", "type": type_, "process": process, "is_timed": True}
 
 
 def make_good_ending() -> Ending:
@@ -48,9 +47,9 @@ def make_good_ending() -> Ending:
     return Ending(history, effects, {"billing": [UNBILLABLE], "mails": [UNMAILABLE], "shipping": []})
 
 
-def take_over(ending: Ending, partition_s: float, job_s: float) -> None:
+def take_over(ending: Ending, partition_s: float, job_s: float, age_s: float = 100) -> None:
     ending.history.append(make_change(101, "kill", "shipping-1"))
-    ending.history.append(make_call(101 + partition_s, "shipping-2", 17))
+    ending.history.append(make_call(101 + partition_s, "shipping-2", 17) | {"age_s": age_s})
     ending.history.append(make_job(101 + job_s, "shipping-2", "invoke"))
 
 
@@ -67,6 +66,7 @@ SABOTAGE: list[tuple[str, Callable[[Ending], object]]] = [
     ("partition-taken", lambda ending: ending.history.append(make_call(101, "shipping-2", 17))),
     ("job-taken", lambda ending: ending.history.append(make_job(101, "shipping-2", "invoke"))),
     ("slow-takeover", lambda ending: take_over(ending, partition_s=5.1, job_s=1)),
+    ("slow-takeover", lambda ending: take_over(ending, partition_s=9, job_s=1, age_s=5.1)),
     ("slow-takeover", lambda ending: take_over(ending, partition_s=1, job_s=60)),
     ("slow-takeover", lambda ending: ending.history.append(make_change(101, "kill", "shipping-1"))),
     ("needs-person", lambda ending: ending.history.append(make_change(101, "unready", "orders-3"))),
@@ -78,6 +78,12 @@ def test_a_good_run_has_no_anomaly() -> None:
     ending = make_good_ending()
     assert check(ending) == []
     take_over(ending, partition_s=4.9, job_s=4.9)
+    assert check(ending) == []
+
+
+def test_a_partition_without_records_waits_for_no_takeover() -> None:
+    ending = make_good_ending()
+    take_over(ending, partition_s=9, job_s=1, age_s=0.1)
     assert check(ending) == []
 
 

@@ -129,7 +129,7 @@ def check_attempts(ending: Ending) -> Iterator[Anomaly]:
 
 
 def check_partitions(ending: Ending) -> Iterator[Anomaly]:
-    changes = ending.select("process", "start", "stop", "kill", "exit")
+    changes = ending.select("process", "begin", "stop", "kill", "exit")
     last_calls: dict[tuple[str, str], Op] = {}
     for call in list_first_attempts(ending):
         service = get_service(call["by"])
@@ -183,17 +183,24 @@ def measure_takeovers(ending: Ending) -> dict[str, float]:
             last_ops = {op[field]: op for op in ops if op["at"] <= kill["at"]}
             for work, last_op in last_ops.items():
                 if last_op["by"] == victim and last_op["type"] == "invoke":
-                    later_times = (op["at"] for op in ops if op["at"] > kill["at"] and op[field] == work)
-                    waits_s[f"{noun} {work} of {victim}"] = next(later_times, math.inf) - since_s
+                    later_ops = (op for op in ops if op["at"] > kill["at"] and op[field] == work)
+                    waits_s[f"{noun} {work} of {victim}"] = measure_wait(next(later_ops, None), since_s)
     return waits_s
+
+
+def measure_wait(op: Op | None, since_s: float) -> float:
+    """Return how long a call was waited for. A record waits only from when it was stored: `age_s` before its call."""
+    if op is None:
+        return math.inf
+    return min(op["at"] - since_s, op.get("age_s", math.inf))
 
 
 def find_successor_time(ending: Ending, kill: Op) -> float:
     """Return from when on a process could take the work of a killed one: at once, or when the next one has begun."""
     ends = {op["process"]: op["at"] for op in ending.select("process", "stop", "kill", "exit")}
     for begin in ending.select("process", "begin"):
-        survives = ends.get(begin["by"], math.inf) > kill["at"] + TAKEOVER_S
-        if survives and get_service(begin["by"]) == get_service(kill["process"]):
+        survives = ends.get(begin["process"], math.inf) > kill["at"] + TAKEOVER_S
+        if survives and get_service(begin["process"]) == get_service(kill["process"]):
             return max(begin["at"], kill["at"])
     return kill["at"]
 

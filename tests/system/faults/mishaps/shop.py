@@ -11,6 +11,7 @@ import json
 import logging
 import socket
 import sys
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, make_dataclass
 from functools import reduce
@@ -107,10 +108,14 @@ class Service:
 
     def note_call(self, order: int, ctx: Context) -> None:
         log = f"{ctx.record.topic}:{ctx.record.partition}"
-        self.history.add("call", "invoke", log=log, offset=ctx.record.offset, order=order, attempt=ctx.attempt)
+        age_s = time.time() - ctx.record.timestamp_ms / 1000
+        self.history.add("call", "invoke", log=log, order=order, attempt=ctx.attempt, age_s=age_s)
+
+    def note_begin(self) -> None:
+        self.history.add("process", "begin", process=self.deployment.process)
 
     def run(self) -> None:
-        self.history.add("process", "begin")
+        self.note_begin()
         self.app.run(http=f"127.0.0.1:{self.deployment.http_port}")
 
 
@@ -146,7 +151,7 @@ def run_orders(service: Service) -> None:
 
     # A request fails while the database is away. That is no line of RedBroker.
     logging.getLogger("uvicorn.error").disabled = True
-    service.history.add("process", "begin")
+    service.note_begin()
     uvicorn.run(web, host="127.0.0.1", port=service.deployment.http_port, log_config=None, access_log=False)
 
 
