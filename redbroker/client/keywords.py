@@ -38,7 +38,8 @@ class ConnectionSettings(ClientSettings, total=False):
     storage_timeout_ms: int | Span
     """Timeout of a Redis call. If one of several masters hangs, reads from the others wait a tenth of this, once."""
     storage_start_ms: int | Span
-    """How long a worker or an app waits for Redis when it starts. The log shows the reason."""
+    """How long a worker or an app waits for Redis when it starts. The log shows the reason. Unless you set this, an app
+    with an outbox starts without Redis, and waits for it without a limit."""
     storage_tls_ca_file: Path | str | None
     """File with the CA certificates for rediss://."""
     storage_tls_cert_file: Path | str | None
