@@ -19,6 +19,7 @@ from redbroker.remote.connection import BrokerConnection
 
 if TYPE_CHECKING:
     from redbroker.remote.brokers import Brokers
+    from redbroker.remote.target import Address
 
 
 class RemotePresenceLink:
@@ -26,7 +27,8 @@ class RemotePresenceLink:
 
     def __init__(self, brokers: Brokers) -> None:
         self._brokers = brokers
-        self._connection: BrokerConnection | None = None
+        self._connections: dict[Address, BrokerConnection] = {}
+        self._connection: BrokerConnection | None = None  # the one in use
         self._failure_count = 0  # selects the worker
         self._callbacks: dict[tuple[str, str], Callable[[bool], None]] = {}  # by group and member
         self._tasks = TaskSet()
@@ -63,23 +65,38 @@ class RemotePresenceLink:
             await self._ask(group_id=group, member_id=member_id, suspect_ids=[], gone_ids=[], leaves=True)
 
     async def _ask(self, **fields: Any) -> Any:
-        """Send a request, and return its response. If the worker is gone or too old, the next one goes to another."""
+        """Send a request, and return its response. If the worker is gone or too old, the next one goes to another.
+
+        A worker that only loses the connection is tried again first. It stores that the members are absent, so they
+        have no time for one that may be out of reach.
+        """
         if self._connection is None:
-            addresses = self._brokers.list_addresses()
-            address = addresses[self._failure_count % len(addresses)]
-            self._connection = BrokerConnection(self._brokers.target, address, has_logged_in=lambda: True)
+            self._connection = self._choose_connection()
         connection = self._connection
+        was_open = connection.channel is not None and connection.channel.failure is None
         try:
             response = await connection.ask("check_presence", RESPONSE_S, fields)
         except KafkaError as error:
-            if connection is self._connection and (is_lost(error) or error.code is ErrorCode.UNSUPPORTED_VERSION):
+            is_gone = is_lost(error) and not was_open
+            if connection is self._connection and (is_gone or error.code is ErrorCode.UNSUPPORTED_VERSION):
                 self._failure_count += 1
                 self._connection = None
-                connection.close()
+                if connection.channel is not None:
+                    connection.channel.close()
             raise
         if connection.channel is not None:
             connection.channel.on_closed = self._report_loss
         return raise_if_error(response)
+
+    def _choose_connection(self) -> BrokerConnection:
+        """Return the connection to the next worker. Each is kept, because it delays the login after a rejected one."""
+        addresses = self._brokers.list_addresses()
+        for former_address in self._connections.keys() - addresses:
+            self._connections.pop(former_address).close()
+        address = addresses[self._failure_count % len(addresses)]
+        if address not in self._connections:
+            self._connections[address] = BrokerConnection(self._brokers.target, address, has_logged_in=lambda: True)
+        return self._connections[address]
 
     def _report_loss(self) -> None:
         for on_change in self._callbacks.values():
@@ -89,5 +106,5 @@ class RemotePresenceLink:
         """Wait briefly until the entries of the members are deleted, and close the connection."""
         await self._tasks.wait(LAST_CALLS_S)
         await self._tasks.stop()
-        if self._connection is not None:
-            self._connection.close()
+        for connection in self._connections.values():
+            connection.close()

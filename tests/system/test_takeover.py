@@ -202,6 +202,23 @@ def test_a_stopped_process_loses_nothing_if_redis_closes_all_connections(
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("through_worker", [False, True])
+def test_a_stopped_process_loses_nothing_by_an_idle_timeout(create_service: StartService, through_worker: bool) -> None:
+    with contextlib.ExitStack() as stack:
+        server = stack.enter_context(Server("--timeout", "2"))
+        url = server.url
+        if through_worker:
+            worker = stack.enter_context(WorkerProcess(server.url, idle_connection_ms="3000"))
+            url = f"kafka://127.0.0.1:{worker.wait_ready()}"
+        service = create_service(url, server.url)
+        process = service.start(2)
+        with stopped(process):
+            time.sleep(LONGER_THAN_GRACE_S)
+        service.assert_nothing_lost()
+        service.assert_replaced(process)
+
+
+@pytest.mark.long
 def test_a_process_loses_nothing_if_only_its_connections_are_closed(
     valkey: Server, create_service: StartService
 ) -> None:

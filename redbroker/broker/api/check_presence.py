@@ -5,6 +5,7 @@
 * `suspect_ids` were absent at the last check. The response also looks at a sample of the other members.
 * The sessions, permits and locks of `gone_ids` expire first, if they are still absent in `era`.
 * With `leaves`, the member ends in order: it is neither present nor absent from now on.
+* As with LeaveGroup, a client that may read a group is trusted to name only its own members in `member_id`.
 """
 
 from __future__ import annotations

@@ -48,6 +48,19 @@ async def test_a_member_that_was_never_present_cannot_be_removed(shop: Team) -> 
     assert "ben" in group.members
 
 
+async def test_only_an_absent_member_is_removed_and_only_with_read_on_the_group(shop: Team) -> None:
+    name = shop.topic.name
+    await shop.engine.presence.check(name, "ben", "+ben", [])
+    era = (await check(shop)).era
+    await check(shop, era=era, gone_ids=["ben"])
+    await shop.engine.presence.note_closed(name, "ben", "+ben")
+    await shop.deny(Permission.READ_GROUP)
+    assert (await check(shop, era=era, gone_ids=["ben"])).error_code == ErrorCode.GROUP_AUTHORIZATION_FAILED
+    group = await shop.engine.groups.get(name)
+    assert group is not None
+    assert "ben" in group.members
+
+
 @pytest.mark.parametrize("by_client", [True, False])
 async def test_only_a_connection_that_the_client_has_closed_makes_a_member_absent(shop: Team, by_client: bool) -> None:
     connection = ConnectionState()
