@@ -80,10 +80,15 @@ class RemoteFetches:
     async def wait(self, reads: Sequence[tuple[Read, ReadResult | None]], timeout_s: float) -> None:
         """Start requests for the reads that have neither a request nor a result, then wait until any request ends.
 
+        Reads that have just found nothing wait for a request to their leader that is about to end, and then join it.
         After `timeout_s`, it returns without an error.
         """
         reads_by_leader = self._group_unrequested(reads)
+        idle_positions = {_get_position(read) for read, result in reads if result is not None}
         for leader, leader_reads in reads_by_leader.items():
+            # Otherwise two requests that miss each other's end would take turns for good, each for `SHORT_WAIT_S`.
+            if self._has_ending_request(leader) and idle_positions.issuperset(map(_get_position, leader_reads)):
+                continue
             self._start_fetch(leader, leader_reads, max_bytes=self._max_bytes // len(reads_by_leader) + 1)
         if len(self._next_offsets) > 2 * len(reads) + 1_000:  # most entries are of partitions that are no longer read
             self._next_offsets.clear()
@@ -104,6 +109,12 @@ class RemoteFetches:
                 leader = self._leaders.topics.get_leader(read.topic, read.partition)
                 reads_by_leader.setdefault(leader, []).append(read)
         return reads_by_leader
+
+    def _has_ending_request(self, leader: Address | KafkaError) -> bool:
+        """Return whether the wait of a request to this leader ends about now."""
+        now_s = time.monotonic()
+        wait_ends_s = (request.until_s for request in self._in_flight if request.leader == leader)
+        return any(abs(end_s - now_s) <= SHORT_WAIT_S for end_s in wait_ends_s)
 
     def _start_fetch(self, leader: Address | KafkaError, reads: list[Read], max_bytes: int) -> None:
         """Choose how long a Fetch request for `reads` waits for records, and send it in a background task.
