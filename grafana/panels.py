@@ -907,6 +907,7 @@ ALERTS = [
         "max by (instance) (redbroker_client_stalled_seconds) > 60"
         " or max by (instance) (redbroker_client_send_stalled_seconds) > 60"
         " or max by (instance) (redbroker_client_storage_wait_seconds) > 60"
+        " or max by (instance) (redbroker_client_outage_seconds) > 60"
         " or max by (instance) (redbroker_streams_stalled_seconds) > 60",
         "1m",
         "critical",

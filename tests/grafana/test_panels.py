@@ -271,6 +271,7 @@ FIRING = [
     ("AppStalls", ['redbroker_client_stalled_seconds{instance="a", step="read"} 0+60x20'], 5),
     ("AppStalls", ['redbroker_client_send_stalled_seconds{instance="a"} 0+60x20'], 5),
     ("AppStalls", ['redbroker_client_storage_wait_seconds{instance="a"} 0+60x20'], 5),
+    ("AppStalls", ['redbroker_client_outage_seconds{instance="a", topic="t", group="g"} 0+60x20'], 5),
     ("AppStalls", ['redbroker_streams_stalled_seconds{instance="a", step="commit"} 0+60x20'], 5),
     ("AppRepeatsWork", ['redbroker_client_reruns_total{instance="a", cause="lost_lock"} 0x5 1x20'], 8),
     ("AppRepeatsWork", ['redbroker_streams_reruns_total{instance="a", cause="truncation"} 0x5 1x20'], 8),

@@ -60,6 +60,8 @@ async def test_records_are_counted_by_result() -> None:
             "reruns_total": 0,
             "send_stalled_seconds": 0,
             "storage_wait_seconds": 0,
+            "outage_seconds": 0,
+            "outages_total": 0,
             "stalled_seconds": 0,
             "up": 1,
             "healthy": 1,

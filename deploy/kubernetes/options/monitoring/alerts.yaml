@@ -202,7 +202,7 @@ spec:
           labels: {severity: critical}
           annotations: {summary: "App {{ $labels.instance }} has stopped with an error, or a handler is stuck.", runbook: docs/guides/runbooks.md#appunhealthy}
         - alert: AppStalls
-          expr: "max by (instance) (redbroker_client_stalled_seconds) > 60 or max by (instance) (redbroker_client_send_stalled_seconds) > 60 or max by (instance) (redbroker_client_storage_wait_seconds) > 60 or max by (instance) (redbroker_streams_stalled_seconds) > 60"
+          expr: "max by (instance) (redbroker_client_stalled_seconds) > 60 or max by (instance) (redbroker_client_send_stalled_seconds) > 60 or max by (instance) (redbroker_client_storage_wait_seconds) > 60 or max by (instance) (redbroker_client_outage_seconds) > 60 or max by (instance) (redbroker_streams_stalled_seconds) > 60"
           for: 1m
           labels: {severity: critical}
           annotations: {summary: "App {{ $labels.instance }} has made no progress in one of its steps for {{ $value | humanizeDuration }}.", runbook: docs/guides/runbooks.md#appstalls}
