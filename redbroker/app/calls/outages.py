@@ -18,11 +18,11 @@ from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.calls.outage_rule import EARLY_CALL, Call, OutageRule
+from redbroker.app.retries import Retry, list_causes
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.error_text import format_error, format_error_location
 
 if TYPE_CHECKING:
-    from redbroker.app.retries import Retry
     from redbroker.client.clock import Clock
 
 log = logging.getLogger(__name__)
@@ -39,7 +39,7 @@ class DatabaseProbe(Protocol):
     """Finds out whether the databases of an app's inboxes and outbox can be reached."""
 
     def is_connection_error(self, error: BaseException) -> bool: ...
-    def is_timeout(self, error: BaseException, *, uses_database: bool) -> bool: ...
+    def note_error(self, error: BaseException) -> None: ...
     async def is_reachable(self) -> bool: ...
     async def close(self) -> None: ...
 
@@ -95,7 +95,7 @@ class Dependency:
             self._on_change()
 
     def note_success(self, call: Call, work: Hashable = None) -> None:
-        """End the outage, and let all work run that has failed before this call began."""
+        """If this success counts, end the outage, and let all work run that has failed before the call began."""
         if not self.rule.suspects:
             return
         self.rule.succeed(call, work)
@@ -208,7 +208,7 @@ class Outages:
             return EARLY_CALL
         return self._by_function[function].rule.begin_call()
 
-    def note_success(self, function: Hashable, call: Call, work: Hashable = None) -> None:
+    def note_success(self, function: Hashable, call: Call, work: Hashable) -> None:
         """Note that a call has done `work`. Leave out those that an inbox has skipped, and call `forget` later."""
         if call is not EARLY_CALL:
             self._by_function[function].note_success(call, work)
@@ -224,18 +224,21 @@ class Outages:
         has_untried: Callable[[], bool] = lambda: False,
         was_at_fault: bool = False,
         uses_database: bool = False,
+        name: Hashable = None,
     ) -> bool:
         """Return True if an outage may have caused a failure: `work` then uses no attempt, and must `wait_for_turn`.
 
         has_untried    returns whether other work of the function waits that is no suspect, and can be tried first
         was_at_fault   whether an earlier attempt of this work has counted although `retry.outage_on` lists its error
         uses_database  whether each call needs the database, so that a timeout is a reason to probe it
+        name           as in `OutageRule.fail`
         """
         probe = self._database_probe
         has_lost_connection = probe is not None and probe.is_connection_error(error)
-        has_timed_out = probe is not None and probe.is_timeout(error, uses_database=uses_database)
+        has_timed_out = uses_database and any(isinstance(cause, TimeoutError) for cause in list_causes(error))
         database = self._database
-        if has_lost_connection or has_timed_out:
+        if probe is not None and (has_lost_connection or has_timed_out):
+            probe.note_error(error)
             database.note_cause(error)
             is_away = database.since_ms is not None or not await self._is_database_reachable()
             if is_away:
@@ -250,7 +253,9 @@ class Outages:
                 self._by_function[function] = Dependency(self._name, self._clock, self._note_change)
             dependency = self._by_function[function]
             self._move(work, dependency)
-            is_at_fault = dependency.rule.fail(work, call, has_untried=has_untried(), was_at_fault=was_at_fault)
+            is_at_fault = dependency.rule.fail(
+                work, call, has_untried=has_untried(), was_at_fault=was_at_fault, name=name
+            )
             if not is_at_fault:
                 dependency.note_cause(error)
                 dependency.begin_outage()
@@ -281,6 +286,14 @@ class Outages:
     def is_suspect(self, work: Hashable) -> bool:
         """Return whether a failure of `work` was excused, and has not turned out to be part of an outage."""
         return work in self._dependency_of and self._dependency_of[work].rule.is_under_suspicion(work)
+
+    def should_run_now(self, work: Hashable) -> bool:
+        """Return whether excused work would not have to wait for its turn."""
+        return self._dependency_of[work].rule.should_run_now(work)
+
+    def has_failed_before(self, function: Hashable, name: Hashable) -> bool:
+        """Return whether the work with this `name` has had an error of `outage_on` that no outage has explained."""
+        return function in self._by_function and name in self._by_function[function].rule.counted_names
 
     def list_suspects(self) -> list[Any]:
         """Return all work that was excused, and not forgotten since."""

@@ -6,9 +6,9 @@
 The record stays in front of its key, or of its partition, and no commit passes it. While its task is suspended, it is
 not stuck, and a stop or rebalance does not wait for it.
 
-Without an independent probe, only the success of another record can show that this one is at fault. So after each
-failed probe, one later record of the partition runs out of turn: one that has no earlier record with its key. It runs
-right after that failure, so in a real outage it fails as well, and the order of the partition stays.
+Without an independent probe, only the successes of other records can show that this one is at fault. So after each
+failed probe, later records of the partition run out of turn, until one fails: those that have no earlier record with
+their key. In a real outage, the first one that needs the dependency fails as well, so the order of such records stays.
 """
 
 from __future__ import annotations
@@ -126,8 +126,9 @@ class OutageWaits:
                         self._outages.forget(work)
                 elif is_probe and not self._outages.has_own_probe(work):
                     failed_probe_count += 1
-                    if failed_probe_count > PROBES_IN_ORDER:
-                        await self._try_later_record(excuse.handler, records)
+                    goes_on = failed_probe_count > PROBES_IN_ORDER
+                    while goes_on and not self._outages.should_run_now(work):
+                        goes_on = await self._try_later_record(excuse.handler, records)
         finally:
             del self._waiting[task]
 
@@ -150,13 +151,17 @@ class OutageWaits:
         return None
 
     async def _try_again(self, records: list[ConsumerRecord]) -> Excuse | None:
-        """Make another call in the task of an earlier one. For the executor and the key guard, it is a new handler."""
+        """Make another call in the task of an earlier one."""
+        self._begin_again(records)
+        return await self._try(records)
+
+    def _begin_again(self, records: list[ConsumerRecord]) -> None:
+        """Let the executor and the key guard take the current task for a new handler of these records."""
         self._processor.key_guard.leave()
         if isinstance(self.executor, BatchExecutor):
             self.executor.begin_again(records)
         else:
             self.executor.begin_again(records[0])
-        return await self._try(records)
 
     async def _try(self, records: list[ConsumerRecord]) -> Excuse | None:
         """Process a batch, or a single record. Return None if all are done."""
@@ -169,27 +174,31 @@ class OutageWaits:
             return excused.excuse
         return None
 
-    async def _try_later_record(self, handler: Handler, own_records: list[ConsumerRecord]) -> None:
-        """Run a record out of turn: the first one that was never tried, or else the one that was tried longest ago."""
+    async def _try_later_record(self, handler: Handler, own_records: list[ConsumerRecord]) -> bool:
+        """Run a record out of turn: the first one that was never tried, or else the one that was tried longest ago.
+
+        Return False if there is none, or if it must wait for the outage, too.
+        """
         first = own_records[0]
         partition = name_work(first).partition
+        self._begin_again([first])  # or the record of the last trial would still take its key
         if self._topic.has_schemas:
             await self._topic.load_schemas(self.executor.list_queued(partition))
         if partition in self._trials:
-            return
+            return False
         if not self._has_untried(handler, first):
             self._read_ahead(partition)
         candidates = sorted(self._list_free(first), key=lambda record: self._last_trials.get(name_work(record), 0))
         record = next((record for record in candidates if self._processor.find_handler(record) is handler), None)
         if record is None:
-            return
+            return False
         work = name_work(record)
         self._last_trials[work] = next(self._trial_numbers)
         trial = self._trials[partition] = asyncio.Event()
         self._processor.outages.out_of_turn.add(work)
         try:
             if await self._try_again([record]) is not None:
-                return
+                return False
             if record in own_records:
                 own_records.remove(record)
             else:
@@ -202,6 +211,7 @@ class OutageWaits:
             self._processor.outages.out_of_turn.remove(work)
             del self._trials[partition]
             trial.set()
+        return True
 
     def _has_untried(self, handler: Handler, failed: ConsumerRecord) -> bool:
         """Return whether a record for this handler that has not failed can run out of turn, before `failed`."""

@@ -2,9 +2,9 @@
 
     a job fails ─► held: it stays locked, but has no slot and no permit ─► its turn ─► the same attempt again
 
-A function is closed while `HELD_MAX` of its jobs are held and no call has succeeded since they failed. Its other jobs
-then stay in the queue, or go back there. After each failed probe, one of them may start as a scout: all held jobs may
-be faulty, and only another job can show that.
+A function is closed while `HELD_MAX` of its jobs are held and no success has counted since they failed. Its other jobs
+then stay in the queue, or go back there. After each failed probe, and after each success, one of them may start as a
+scout: all held jobs may be faulty, and only other jobs can show that.
 
 A job that still fails as a probe after `HOLD_S` goes back, too. The process that gets the new jobs of a quiet queue
 may always be another one, and only that one can judge it. Or the outage may be that of this process alone.
@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -44,6 +44,8 @@ GAP_MS = 1
 DELAY_STEP_MS = 500
 """Delays are multiples of this, because neighbouring jobs with the same delay are stored together."""
 FAULTY_MAX = 10_000
+PASSED_OVER_MAX = 100
+"""So many jobs that have failed before are put back in search of a scout. The queue offers them before newer ones."""
 
 
 class Turn(NamedTuple):
@@ -83,13 +85,14 @@ class JobOutages:
         self.closed = set[str]()
         self.turns = deque[Turn]()
         """These jobs get the next free slots."""
-        # The held jobs of each function since whose failure no call has succeeded, the oldest first.
+        # The held jobs of each function since whose failure no success has counted, the oldest first.
         self._unanswered: dict[str, list[LockedJob]] = {function: [] for function in functions}
         self._waiters: dict[LockedJob, asyncio.Task[None]] = {}
         self._held_since_s: dict[LockedJob, float] = {}
         self._handed_over: dict[LockedJob, str] = {}  # with their functions, for `HANDOVER_S`
         self._handovers = TaskSet()
         self._wants_scout = set[str]()
+        self._passed_over_counts = Counter[str]()  # since the last scout of each function
         self._faulty_keys: dict[str, None] = {}  # of the jobs that were found to be at fault, the oldest first
         self._put_back_count = 0
         self._last_due_ms = 0  # of the job that was put back last
@@ -116,8 +119,7 @@ class JobOutages:
 
     async def excuses(self, job: LockedJob, function: str, call: Call, error: Exception, retry: Retry) -> bool:
         """Return True if an outage may have caused a failure. The caller must then leave the job locked."""
-        # With `TryAgain`, the function has chosen a delay, even if a listed error is its cause.
-        if not self._can_hold or isinstance(error, TryAgain):
+        if not self._may_hold(error, retry):
             return False
         key = build_job_key(job)
         is_excused = await self.outages.excuses(
@@ -128,6 +130,7 @@ class JobOutages:
             retry,
             has_untried=lambda: self._has_untried(function),
             was_at_fault=key in self._faulty_keys,
+            name=key,
         )
         if is_excused:
             is_failed_probe = job in self._unanswered[function]
@@ -143,12 +146,19 @@ class JobOutages:
                 del self._faulty_keys[next(iter(self._faulty_keys))]
         return is_excused
 
+    def note_success(self, job: LockedJob, function: str, call: Call) -> None:
+        """Note that a call has done a job. If its function is closed, the next scout may start."""
+        self.outages.note_success(function, call, job)
+        if function in self.closed:
+            self._wants_scout.add(function)
+            self.on_change()
+
     def expects_outage(self, job: LockedJob, retry: Retry, error: Exception) -> bool:
         """Return whether `excuses` will probably return True for this failure of a running job. It changes nothing."""
-        if not self._can_hold or build_job_key(job) in self._faulty_keys:
+        if not self._may_hold(error, retry) or build_job_key(job) in self._faulty_keys:
             return False
         function = self.held.get(job)
-        if function is not None and job not in self._unanswered[function]:  # a call has succeeded since it failed
+        if function is not None and job not in self._unanswered[function]:  # a success has counted since it failed
             return False
         probe = self._database_probe
         return retry._lists_as_outage(error) or (probe is not None and probe.is_connection_error(error))
@@ -160,8 +170,12 @@ class JobOutages:
         if function not in self.closed:
             return True
         if function in self._wants_scout:
-            self._wants_scout.remove(function)
-            return True
+            may_pass_over = self._passed_over_counts[function] < PASSED_OVER_MAX
+            if not (may_pass_over and self.outages.has_failed_before(function, build_job_key(job))):
+                self._wants_scout.remove(function)
+                del self._passed_over_counts[function]
+                return True
+            self._passed_over_counts[function] += 1
         self._put_back(job)
         return False
 
@@ -228,6 +242,13 @@ class JobOutages:
         return self.count_waiting() <= self.outages.count_resting() + permit_wait_count
 
     # --- inside --------------------------------------------------------------------------------------------------
+
+    def _may_hold(self, error: Exception, retry: Retry) -> bool:
+        """Return whether the options of a job let it run again after this error. It may have charged a card by now."""
+        # With `TryAgain`, the function has chosen a delay, even if a listed error is its cause.
+        if not self._can_hold or isinstance(error, TryAgain):
+            return False
+        return retry._lists_as_outage(error) or retry.again(1, error)
 
     async def _wait_for_turn(self, job: LockedJob) -> None:
         """Wait until a job may run again and has a permit, and add it to `turns`."""

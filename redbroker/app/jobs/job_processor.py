@@ -253,7 +253,7 @@ class JobProcessor:
         callee.stats.add(self._now_s() - began_s)
         # A call that an inbox has skipped does not show that an outage is over.
         if call is not EARLY_CALL and self._counts.inbox_skipped == earlier_skip_count:
-            self._outages.outages.note_success(callee.name, call, job)
+            self._outages.note_success(job, callee.name, call)
         if job.attempt > 1:
             self._reporter.note_error(job, NO_ERROR)  # delete the error of the previous attempt
         if attempt is not None:

@@ -53,6 +53,23 @@ class Database:
         self.schema = TableSchema(source)
         self.tenant_tables = TenantTables(self.schema)
 
+    @property
+    def dialect(self) -> str:
+        """The kind of database, as in `DIALECTS`."""
+        name: str
+        if self.is_django:
+            name = import_module("django.db").connections[self.source].vendor
+        else:
+            name = self.source.dialect.name
+        return name
+
+    async def drop_pooled_connections(self) -> None:
+        """Make an engine open new connections. Django closes those of a thread after each failed call anyway."""
+        if hasattr(self.source, "sync_engine"):
+            await self.source.dispose()
+        elif not self.is_django:
+            self.source.dispose()
+
     def run_in_transaction(
         self, db: Any, make_result: Callable[[Rows], Any], sql: str, *arguments: Any, strict: bool = False
     ) -> Any:

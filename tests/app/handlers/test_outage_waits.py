@@ -41,13 +41,17 @@ def now_s() -> float:
 
 
 class Shop:
-    """Its handler charges numbers at a bank, which is away while `is_away`, and always fails for `poison`."""
+    """Its handler charges numbers at a bank, which is away while `is_away`, and always fails for `poison`.
+
+    For the numbers in `free`, it does not call the bank.
+    """
 
     def __init__(
         self,
         url: str,
         *,
         poison: Collection[int] = (),
+        free: Collection[int] = (),
         partitions: int = 1,
         attempts: int = 3,
         keep_order: bool = False,
@@ -59,6 +63,7 @@ class Shop:
         self.fees = self.app.topic("fees", key=str, value=int, partitions=partitions)
         receipts = self.app.topic("receipts", key=str, value=int, partitions=1)
         self.poison = poison
+        self.free = free
         self.is_away = False
         self.call_count = 0
         self.running_count = 0
@@ -84,6 +89,9 @@ class Shop:
         await asyncio.gather(*(self.fees.send(number, key=str(number % key_count)) for number in numbers))
 
     async def _call_bank(self, numbers: list[int], records: Sequence[Context | BatchRecord]) -> None:
+        if all(number in self.free for number in numbers):
+            self.charged += numbers
+            return
         self.running_count += 1
         self.running_max = max(self.running_max, self.running_count)
         was_away = self.is_away
@@ -186,21 +194,41 @@ async def test_records_that_fail_alone_become_dead_letters(
 
 
 @each_kind
-async def test_one_good_record_behind_several_bad_ones_is_enough(valkey: Server, options: dict[str, Any]) -> None:
+async def test_good_records_behind_several_bad_ones_show_their_fault(valkey: Server, options: dict[str, Any]) -> None:
     shop = Shop(valkey.url, poison=range(6), **options)
     async with shop.app:
-        await shop.send(range(7), key_count=7)
-        await until(lambda: len(shop.dead) == 6, timeout_s=120)
-    assert set(shop.charged) == {6}
+        await shop.send(range(30), key_count=30)
+        await until(lambda: len(shop.dead) == 6 and len(set(shop.charged)) == 24, timeout_s=120)
+    assert set(shop.dead) == set(range(6))
+
+
+@each_kind
+@pytest.mark.parametrize("share", [7, 2])
+async def test_records_that_need_no_bank_do_not_hide_its_outage(
+    valkey: Server, options: dict[str, Any], share: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    free = random.Random(share).sample(range(140), 140 // share)
+    shop = Shop(valkey.url, free=free, partitions=3, attempts=1, **options)
+    shop.is_away = True
+    async with shop.app:
+        await shop.send(range(140), key_count=70)
+        await asyncio.sleep(50)
+        assert not shop.health["dead"]
+        assert shop.health["outage"]["seconds"] == pytest.approx(50, abs=5)
+        shop.is_away = False
+        await until(lambda: len(set(shop.charged)) == 140)
+    assert len(list_warnings(caplog)) == 2, "its beginning and its end"
 
 
 async def test_a_record_with_another_key_is_found_behind_a_full_partition(valkey: Server) -> None:
     shop = Shop(valkey.url, poison={0}, attempts=1)
     async with shop.app:
         await shop.send(range(700), key_count=1)
-        await shop.fees.send(700, key="other")
-        await until(lambda: len(shop.charged) == 700, timeout_s=60)
-    assert shop.charged == [700, *range(1, 700)]
+        for number in range(700, 710):
+            await shop.fees.send(number, key="other")
+        await until(lambda: len(shop.charged) == 709, timeout_s=60)
+    assert shop.charged[0] == 700
+    assert [number for number in shop.charged if number < 700] == list(range(1, 700))
     assert shop.dead == [0]
 
 
@@ -251,7 +279,7 @@ async def test_a_member_without_retries_outlasts_its_time_limits_and_shares_its_
     other = Shop(valkey.url, **options)
     async with shop.app:
         await shop.send(range(200))
-        await asyncio.sleep(45)
+        await asyncio.sleep(400)
         assert shop.app.health()["healthy"]
         assert (shop.health["partitions"], shop.health["stalls"]) == (2, [])
         assert not any(shop.health["reruns"].values())

@@ -23,7 +23,7 @@ from redbroker.engine.shares.shares import Acknowledgement
 from tests.support.apps import instance_of
 from tests.support.engines import records_in
 from tests.support.postgres import Postgres
-from tests.support.servers import Server
+from tests.support.servers import Server, free_port
 from tests.support.waiting import until
 
 RETRY = Retry(attempts=3, outage_on=(ConnectionError,))
@@ -43,11 +43,12 @@ class Bank:
 
     def __init__(self, *, is_up: bool = False) -> None:
         self.is_up = is_up
+        self.free: list[int] = []  # these succeed without the bank
         self.calls: list[Call] = []
         self.others: list[int] = []
 
     def charge(self, number: int, job: Job) -> int:
-        has_succeeded = self.is_up and number >= 0
+        has_succeeded = (self.is_up and number >= 0) or number in self.free
         self.calls.append(Call(number, job.attempt, now_s(), has_succeeded))
         if not has_succeeded:
             raise ConnectionError("no route to https://shop:hunter2@bank")
@@ -204,15 +205,37 @@ async def test_jobs_that_fail_while_others_succeed_use_their_attempts(
     service = Service(valkey.url, bank, kind, concurrency=concurrency, partitions=1)
     async with service.app:
         await service.send(range(-faulty_count, 0))
-        for number in range(30):
-            await service.send([number])
-            await asyncio.sleep(1)
-        await until(lambda: service.health["dead"] == faulty_count, 30)
+        count = 0
+        while service.health["dead"] < faulty_count:
+            assert count < 20 + 5 * faulty_count
+            await service.send([count])
+            count += 1
+            await asyncio.sleep(0.5)
+        await until(lambda: len(bank.charged) >= count)
         assert await records_in(service.app.connection.engine, "work.dlq") == faulty_count
         assert service.health["outage"] is None
-    assert bank.charged == list(range(30))
+    assert bank.charged == list(range(count))
     assert bank.attempts == {1}
     assert {call.attempt for call in bank.calls if call.number == -1} == {1, 2, 3}
+
+
+@pytest.mark.virtual_time
+@KINDS
+@pytest.mark.parametrize("concurrency", [1, 16])
+@pytest.mark.parametrize("share", [7, 2])
+async def test_jobs_that_need_no_bank_do_not_hide_its_outage(
+    valkey: Server, kind: str, concurrency: int, share: int
+) -> None:
+    bank = Bank()
+    bank.free = random.Random(share).sample(range(70), 70 // share)
+    service = Service(valkey.url, bank, kind, concurrency=concurrency)
+    async with service.app:
+        for number in range(70):
+            await service.send([number])
+            await asyncio.sleep(0.2)
+        assert bank.attempts == {1}
+        assert service.health["outages"] == 1
+        await end_outage(bank, 70)
 
 
 @pytest.mark.virtual_time
@@ -230,8 +253,10 @@ async def test_limits_hold_and_a_faulty_job_does_not_get_all_permits(
         await service.send(range(-1, 15))
         await asyncio.sleep(200 if "rate" in limit else 20)
         bank.is_up = True
-        await until(lambda: len(bank.charged) == 15 and service.health["dead"] == 1, 400)
-    assert bank.charged == list(range(15))
+        await until(lambda: len(bank.charged) == 15, 400)
+        await service.send(range(15, 30))  # the outage explains its earlier failures, so these must show its fault
+        await until(lambda: len(bank.charged) == 30 and service.health["dead"] == 1, 400)
+    assert bank.charged == list(range(30))
     assert bank.attempts == {1}
     if "rate" in limit:
         assert min(later.time_s - call.time_s for call, later in zip(bank.calls, bank.calls[1:], strict=False)) > 9
@@ -415,7 +440,7 @@ def declare_booking(
     app: RedBroker, url: str, note_call: Callable[[Job], None], *, own_process: bool
 ) -> tuple[Any, Any]:
     """Return a job function that inserts its number within the inbox, and its engine."""
-    queue = app.queue("work", concurrency=4, retry=Retry(attempts=1))
+    queue = app.queue("work", concurrency=4)
     insert = sqlalchemy.text("INSERT INTO bookings VALUES (:number)")
     if "asyncpg" in url:
         async_engine = create_async_engine(url)
@@ -483,3 +508,37 @@ async def test_jobs_wait_for_the_database_of_an_inbox_without_an_option(
     with referee.connect() as db:
         assert sorted(db.exec_driver_sql("SELECT number FROM bookings").scalars()) == list(range(200))
     assert set(journal.read_text().split()) == {"1"}
+
+
+@pytest.mark.parametrize(
+    ("retry", "runs_again"),
+    [
+        (Retry(attempts=1), False),
+        (Retry(on=()), False),
+        (Retry(on=(KeyError,), outage_on=(KeyError,)), False),
+        (Retry(attempts=2), True),
+        (Retry(attempts=1, outage_on=(sqlalchemy.exc.OperationalError,)), True),
+    ],
+    ids=["one attempt", "no error", "another error", "two attempts", "outage_on"],
+)
+async def test_a_lost_database_repeats_a_job_only_if_its_options_allow_that(
+    valkey: Server, retry: Retry, runs_again: bool
+) -> None:
+    engine = sqlalchemy.create_engine(f"postgresql+psycopg://postgres@127.0.0.1:{free_port()}/away")
+    app = RedBroker(valkey.url)
+    app.inbox(engine)
+    expectations = list[bool]()
+
+    @app.queue("work", retry=retry).function
+    def charge_and_book(job: Job) -> None:
+        try:
+            engine.connect()
+        except Exception as error:
+            expectations.append(job._expects_outage(error))  # the status of a task of Django depends on it
+            raise
+
+    async with app:
+        await charge_and_book.send()
+        await until(lambda: app.health()["queues"][0]["dead"] or app.health()["queues"][0]["outage"])
+        assert app.health()["queues"][0]["dead"] == int(not runs_again)
+    assert expectations == [runs_again]

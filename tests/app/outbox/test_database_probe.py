@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
+import signal
 import sys
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import sqlalchemy as sa
+from sqlalchemy.ext.asyncio import create_async_engine
 
 from redbroker import Context, RedBroker, Retry
 from tests.support.outbox_service import column, django_database
-from tests.support.postgres import INITDB, Postgres
-from tests.support.servers import Server
+from tests.support.postgres import INITDB, Postgres, connect
+from tests.support.servers import Server, free_port
 from tests.support.tools import missing
 from tests.support.waiting import until
 
@@ -36,9 +39,9 @@ def postgres() -> Iterator[Postgres]:
 class Billing:
     """Writes an invoice for each number, in one attempt. Before that, it runs the SQL in `extra` for the number."""
 
-    def __init__(self, url: str, database: Any, *, has_option: bool) -> None:
+    def __init__(self, url: str, database: Any, *, has_option: bool, partitions: int = 1) -> None:
         self.app = RedBroker(url)
-        self.orders = self.app.topic("orders", key=str, value=int, partitions=1)
+        self.orders = self.app.topic("orders", key=str, value=int, partitions=partitions)
         self.extra: dict[int, str] = {}
         self.calls: list[int] = []
         self._database = database
@@ -170,6 +173,131 @@ async def test_a_connection_that_breaks_at_the_commit_uses_no_attempt(
     assert column(engine, INVOICES) == [0, 1]
 
 
+def create_engine(url: sa.URL, **options: Any) -> Any:
+    return create_async_engine(url, **options) if "asyncpg" in url.drivername else sa.create_engine(url, **options)
+
+
+async def run_in_pool(database: Any, sql: str, count: int = 1) -> list[Any]:
+    """Run a statement on `count` connections of an engine's pool, and return the value that each one gives."""
+
+    def run() -> list[Any]:
+        connections = [getattr(database, "sync_engine", database).connect() for _ in range(count)]
+        values = [connection.exec_driver_sql(sql).scalar() for connection in connections]
+        for connection in connections:
+            connection.commit()
+            connection.close()
+        return values
+
+    return await sa.util.greenlet_spawn(run)
+
+
+async def dispose(database: Any) -> None:
+    await sa.util.greenlet_spawn(getattr(database, "sync_engine", database).dispose)
+
+
+def alter(postgres: Postgres, sql: str) -> None:
+    with connect(postgres.port) as db:
+        db.execute(sql.encode())
+
+
+@each_driver
+@each_transaction
+async def test_records_wait_while_a_failover_leads_to_a_read_only_server(
+    valkey: Server, postgres: Postgres, url: sa.URL, database: Any, engine: sa.Engine, has_option: bool
+) -> None:
+    alter(postgres, f"ALTER DATABASE {url.database} SET default_transaction_read_only = on")
+    await dispose(database)
+    billing = Billing(valkey.url, database, has_option=has_option)
+    async with billing.app:
+        await billing.send(*range(5))
+        await until(lambda: billing.health["dead"] or (billing.health["outage"] or {}).get("seconds", 0) > 1)
+        alter(postgres, f"ALTER DATABASE {url.database} RESET ALL")  # open connections stay read-only
+        await until(lambda: billing.health["handled"] + billing.health["dead"] == 5)
+    assert column(engine, INVOICES) == list(range(5))
+
+
+@each_driver
+async def test_connections_to_a_read_only_server_leave_the_pool(valkey: Server, url: sa.URL, engine: sa.Engine) -> None:
+    database = create_engine(url, pool_size=20)
+    await run_in_pool(database, "SELECT set_config('default_transaction_read_only', 'on', false)", count=20)
+    billing = Billing(valkey.url, database, has_option=True)
+    billing.extra[3] = "SET TRANSACTION READ ONLY"  # this is the record's own fault
+    async with billing.app:
+        await billing.send(0)
+        await until(lambda: billing.health["handled"] + billing.health["dead"] == 1)
+        assert set(await run_in_pool(database, "SHOW transaction_read_only", count=20)) == {"off"}
+        await billing.send(*range(1, 5))
+        await until(lambda: billing.health["handled"] + billing.health["dead"] == 5)
+    await dispose(database)
+    assert column(engine, INVOICES) == [0, 1, 2, 4]
+
+
+@each_driver
+@pytest.mark.parametrize("limit", [0, 1])
+async def test_no_record_is_at_fault_for_too_many_connections(
+    valkey: Server, postgres: Postgres, url: sa.URL, engine: sa.Engine, limit: int
+) -> None:
+    """With one connection, the probe and some records succeed, while other records get none."""
+    role = url.database
+    alter(postgres, f"CREATE ROLE {role} LOGIN CONNECTION LIMIT {limit} IN ROLE pg_read_all_data, pg_write_all_data")
+    database = create_engine(url.set(username=role))
+    billing = Billing(valkey.url, database, has_option=False, partitions=8)
+    billing.extra = dict.fromkeys(range(40), "SELECT pg_sleep(0.02)")
+    async with billing.app:
+        await billing.send(*range(40))
+        await asyncio.sleep(2)
+        alter(postgres, f"ALTER ROLE {role} CONNECTION LIMIT -1")
+        await until(lambda: billing.health["handled"] + billing.health["dead"] == 40)
+    await dispose(database)
+    assert sorted(column(engine, INVOICES)) == list(range(40))
+
+
+@each_driver
+@pytest.mark.parametrize("hang_s", [1.5, 4], ids=["ends during the probe", "outlasts the probe"])
+async def test_a_timeout_of_the_pool_uses_no_attempt_while_the_server_hangs(
+    valkey: Server, url: sa.URL, engine: sa.Engine, hang_s: float
+) -> None:
+    database = create_engine(url, pool_size=1, max_overflow=0, pool_timeout=1)
+    billing = Billing(valkey.url, database, has_option=True, partitions=4)
+    async with billing.app:
+        await billing.send(0)
+        await until(lambda: billing.health["handled"])
+        [backend] = await run_in_pool(database, "SELECT pg_backend_pid()")
+        os.kill(backend, signal.SIGSTOP)
+        try:
+            await billing.send(*range(1, 10))
+            await asyncio.sleep(hang_s)
+        finally:
+            os.kill(backend, signal.SIGCONT)
+        await until(lambda: billing.health["handled"] + billing.health["dead"] == 10)
+    await dispose(database)
+    assert sorted(column(engine, INVOICES)) == list(range(10))
+
+
+async def test_records_that_need_no_database_prove_nothing_while_its_probe_fails(valkey: Server) -> None:
+    engine = sa.create_engine(f"postgresql+psycopg://postgres@127.0.0.1:{free_port()}/away")
+    app = RedBroker(valkey.url)
+    app.inbox(engine)
+    orders = app.topic("orders", key=str, value=int, partitions=1)
+    retry = Retry(attempts=1, outage_on=(sa.exc.OperationalError,))
+
+    @orders.subscribe(group="billing", parallel_by_key=4, retry=retry, dlq="dead")
+    def bill(number: int) -> None:
+        if number == 0:
+            engine.connect()
+
+    async with app:
+        await orders.send(0, key="ann")
+        await until(lambda: app.health()["subscriptions"][0]["outage"])
+        for number in range(1, 41):
+            await orders.send(number, key="bob")
+            await asyncio.sleep(0.01)
+        await until(lambda: app.health()["subscriptions"][0]["handled"] == 40)
+        [health] = app.health()["subscriptions"]
+        assert (health["dead"], health["outages"]) == (0, 1)
+        assert health["outage"]
+
+
 @pytest.mark.parametrize("driver", ["pysqlite"])
 async def test_an_event_that_the_inbox_skips_does_not_show_that_an_outage_is_over(engine: sa.Engine) -> None:
     app = RedBroker()
@@ -188,11 +316,11 @@ async def test_an_event_that_the_inbox_skips_does_not_show_that_an_outage_is_ove
         await t.send(orders, 1, key="ann", headers=headers)
         is_away = True
         await t.send(orders, 2, key="bob")
-        for _ in range(3):
+        for _ in range(20):
             await t.send(orders, 1, key="ann", headers=headers)
         await t.advance("20s")
         [health] = app.health()["subscriptions"]
-        assert (health["inbox_skipped"], health["dead"], health["outage"]["seconds"]) == (3, 0, 20)
+        assert (health["inbox_skipped"], health["dead"], health["outage"]["seconds"]) == (20, 0, 20)
 
 
 DJANGO_SERVICE = """
