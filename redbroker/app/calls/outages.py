@@ -39,6 +39,7 @@ class DatabaseProbe(Protocol):
     """Finds out whether the databases of an app's inboxes and outbox can be reached."""
 
     def is_connection_error(self, error: BaseException) -> bool: ...
+    def is_server_full(self, error: BaseException) -> bool: ...
     def note_error(self, error: BaseException) -> None: ...
     async def is_reachable(self) -> bool: ...
     async def close(self) -> None: ...
@@ -240,8 +241,8 @@ class Outages:
         if probe is not None and (has_lost_connection or has_timed_out):
             probe.note_error(error)
             database.note_cause(error)
-            is_away = database.since_ms is not None or not await self._is_database_reachable()
-            if is_away:
+            is_known_outage = database.since_ms is not None or probe.is_server_full(error)
+            if is_known_outage or not await self._is_database_reachable():
                 self._move(work, database)
                 database.rule.forget(work)  # the probe has cleared it of its earlier failures
                 database.rule.fail(work, EARLY_CALL, has_untried=True)

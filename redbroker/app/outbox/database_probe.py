@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import traceback
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
@@ -19,7 +20,10 @@ PROBE_S = 10.0
 DRIVERS = ("psycopg", "psycopg2", "psycopg_pool", "asyncpg", "pg8000")
 READ_ONLY_STATE = "25006"
 """After a failover, pooled connections, and for some seconds DNS, can lead to a server that is read-only."""
-CONNECTION_STATES = ("08", "57P", "53300", READ_ONLY_STATE)
+FULL_STATE = "53300"
+FULL_MESSAGE = re.compile("too many (clients|connections)|remaining connection slots")
+"""When a connection is refused, psycopg has no SQLSTATE."""
+CONNECTION_STATES = ("08", "57P", FULL_STATE, READ_ONLY_STATE)
 """How the SQLSTATE begins if a connection has failed, or the server stops, starts, is full or is read-only."""
 IS_WRITABLE = {"postgresql": "SELECT current_setting('transaction_read_only') = 'off'", "sqlite": "SELECT 1"}
 
@@ -42,6 +46,11 @@ class DatabaseProbe:
     def is_connection_error(self, error: BaseException) -> bool:
         """Return whether an error, or one of its causes, says that there was no usable connection to PostgreSQL."""
         return any(map(_is_lost_connection, list_causes(error)))
+
+    def is_server_full(self, error: BaseException) -> bool:
+        """Return whether the server has refused one more connection. A probe may still get one from the pool."""
+        driver_errors = [cause for cause in list_causes(error) if _get_package(cause) in DRIVERS]
+        return any(_get_state(cause) == FULL_STATE or FULL_MESSAGE.search(str(cause)) for cause in driver_errors)
 
     def note_error(self, error: BaseException) -> None:
         """Note the error of a call. After a refused write, the next probe drops all pooled connections."""
