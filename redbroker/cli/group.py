@@ -208,7 +208,7 @@ def resend_skipped(
 
     Without --type, it gets the events of all unexpected types: those for which the service had no class.
     They arrive in their order, no other group sees them, and the group can keep running.
-    Repeating the command doubles nothing. Events that still have no handler stay skipped.
+    Repeating the command doubles nothing. Events that still have no handler stay skipped; then the exit code is 1.
     """
     from redbroker.cli.resend_skipped import confirm_and_resend
 

@@ -7,6 +7,8 @@ from collections.abc import Collection
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
+import typer
+
 from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
 from redbroker.admin.groups import load_snapshot
 from redbroker.admin.over_redis import OverRedis
@@ -77,6 +79,8 @@ def confirm_and_resend(
         sentence += ", and its handlers have got them"
     total = None if still_skipped is None else still_skipped.total()
     print_result(output, escape_controls(sentence), {**details, "sent": sent_count, "still_skipped": total})
+    if still_skipped:
+        raise typer.Exit(1)
 
 
 def _format_counts(counts: Counter[str]) -> str:

@@ -151,11 +151,11 @@ def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [message for message in messages if message.startswith("Group")]
 
 
-def follow(commands: Commands, advice: str) -> str:
+def follow(commands: Commands, advice: str, exit_code: int = 0) -> str:
     """Run the command at the end of a line of advice as a shell would, and return all that it prints."""
     [command] = re.findall(r"redbroker (group resend-skipped .*)", advice)
     result = commands("", *shlex.split(command), "--yes")
-    assert result.code == 0, result
+    assert result.code == exit_code, result
     return " ".join((result.out + result.err).split())
 
 
@@ -212,7 +212,8 @@ def test_events_stay_skipped_until_there_is_a_handler(teams: Teams) -> None:
     shop = Shop(teams, "early")
     shop.send("fee", "tip", "fee")
     with shop.run(["added"]):
-        assert "stay skipped: 2 of the type 'fee', 1 of" in follow(teams.redis, shop.trace(0)["resend_command"])
+        output = follow(teams.redis, shop.trace(0)["resend_command"], exit_code=1)
+        assert "stay skipped: 2 of the type 'fee', 1 of" in output
     assert shop.trace(0)["state"] == "skipped"
     assert shop.resend()["sent"] == 3
     assert shop.resend()["sent"] == 0  # they wait for the service
@@ -287,7 +288,8 @@ def test_a_flood_of_types_is_counted_without_filling_the_commit(teams: Teams) ->
     assert (sum(counts.values()), counts["fee"]) == (302, 2)
     assert [shop.trace(number)["state"] for number in (1, 300)] == ["skipped", "unknown"]
     with shop.run(["added", "fee"], dlq="flood.dlq"):
-        assert "more types than it can store" in follow(teams.redis, shop.trace(0)["resend_command"])
+        output = follow(teams.redis, shop.trace(0)["resend_command"], exit_code=1)
+        assert "more types than it can store" in output
     assert shop.calls == [0, 301]
 
 
