@@ -14,7 +14,7 @@ from redbroker.engine.groups.outage_reports import REFRESH_S, ReportedOutage, en
 if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("redbroker.client.app.outages")
 
 GAP_S = 0.2
 """The least time between two reports, however often outages begin and end."""

@@ -25,7 +25,7 @@ from redbroker.base.error_text import format_error, format_error_location
 if TYPE_CHECKING:
     from redbroker.client.clock import Clock
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("redbroker.client.app.outages")
 
 DELAYS_MS = (100, 200, 400, 800, 1_600, 3_200, 4_000)
 """The delays before the probes of an outage. The last one is repeated."""
