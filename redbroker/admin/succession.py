@@ -79,15 +79,6 @@ async def is_stored(engine: Engine, succession: Succession) -> bool:
     return link is not None and link.new == succession.new
 
 
-async def has_old_work(engine: Engine, succession: Succession) -> bool:
-    """Return whether the old name reads the topic, or has offsets in it."""
-    group = await engine.groups.get(succession.old)
-    if group is None:
-        return False
-    offsets = await _load_offsets(engine, succession.old, succession.topic)
-    return bool(offsets.commits) or _has_readers(group, succession.topic)
-
-
 async def take_over_group(engine: Engine, succession: Succession) -> int:
     """Take over the offsets of the old name, and reserve it. Return the placeholder's epoch, or `NOT_RESERVED`.
 

@@ -1,7 +1,7 @@
 """ContinueGroup: Lets a group continue the work of its former name in one topic. Kafka does not have this API.
 
-* It needs Read on the group and on the topic. Read on the former group is needed until its work is taken over. Without
-  it, the former name is not reserved afterwards.
+* It needs Read on the group and on the topic. Read on the former group is needed until the rename is stored, also if
+  that group does not exist: the response must not reveal it. Without it, the former name is not reserved afterwards.
 * `member_epoch` is that of the placeholder in the former group, or 0 if there is none. `release` removes it.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from redbroker.admin.succession import NOT_RESERVED, Succession, has_old_work, is_stored, release_group, take_over_group
+from redbroker.admin.succession import NOT_RESERVED, Succession, is_stored, release_group, take_over_group
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
@@ -54,8 +54,7 @@ async def continue_group(request: Any, ctx: RequestContext) -> Any:
         host=request.host[:NAME_CHARACTERS_MAX],
     )
     was_stored = await is_stored(ctx.engine, succession)
-    is_pending = not was_stored and await has_old_work(ctx.engine, succession)
-    if not is_pending and not ctx.allows(Permission.READ_GROUP, succession.old, quiet=True):
+    if was_stored and not ctx.allows(Permission.READ_GROUP, succession.old, quiet=True):
         return API.Response(member_epoch=NOT_RESERVED)
     ctx.require(Permission.READ_GROUP, succession.old)
     if request.release:

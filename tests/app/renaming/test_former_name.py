@@ -408,18 +408,23 @@ def test_retries_and_dead_letters_follow_through_workers(teams: Teams) -> None:
 
 def test_a_missing_permission_is_named_only_while_it_is_needed(teams: Teams) -> None:
     service = build_service_of_alice(teams, "a.rents")
-    asyncio.run(service.run_once("a.first", "never"))
+
+    def read_failure() -> str:
+        app = service.build("a.rents", "rents")
+        with contextlib.suppress(KafkaError):
+            asyncio.run(run_until(app, lambda: app.health()["failure"]))
+        return app.health()["failure"]
+
+    failure_without_group = read_failure()
     asyncio.run(Service(teams.storage.url, topics=("a.rents",), dlq="a.rents.dead").run_once("rents"))
-    service.expected_attempts[1] = []  # skips the number, so that a repeated record would show
-    app = service.build("a.rents", "rents")
-    with contextlib.suppress(KafkaError):
-        asyncio.run(run_until(app, lambda: app.health()["failure"]))
-    *_, advice = app.health()["failure"].partition("redbroker ")
+    assert read_failure() == failure_without_group, "it does not reveal what another team's group has read"
+    service.expected_attempts[0] = []  # skips the number, so that a repeated record would show
+    *_, advice = failure_without_group.partition("redbroker ")
     teams.user("admin").out(advice)
     asyncio.run(service.run_once("a.rents", "rents"))
     teams.user("admin").out(advice.replace("add", "remove"), "--yes")
     asyncio.run(service.run_once("a.rents", "rents"))
-    assert service.attempts == {0: [1], 2: [1], 3: [1]}
+    assert service.attempts == {1: [1], 2: [1]}
 
 
 def test_skipped_events_go_to_the_new_name(teams: Teams) -> None:
