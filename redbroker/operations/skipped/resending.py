@@ -85,8 +85,10 @@ async def plan_resend(cluster: Cluster, group: str, types: Collection[str], topi
     """Read the skipped events of a group, and return what would be sent. This changes nothing.
 
     Without `types`, the unexpected ones are selected. Without `topics`, all are. Raises `UsageError` if the events
-    cannot reach the group, and `KafkaError` if the group does not exist or a permission is missing.
+    cannot reach the group, and `KafkaError` if the group or a topic does not exist, or a permission is missing.
     """
+    for name in topics:
+        await find_topic(cluster, name)  # or a typo would look as if nothing was skipped
     # The offsets come first: a copy that the group finishes meanwhile is then in the ledgers, or counts as unread.
     offsets = await load_offsets(cluster, group)
     rows = await cluster.load_report(catalog.GROUP_SKIPPED, group)
