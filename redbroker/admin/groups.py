@@ -247,7 +247,7 @@ async def _move_with_skipped(
 ) -> None:
     """Set the offsets of a group, and keep what its commits say about skipped events."""
     is_share_group = _is_share_group(report)
-    metadata = {} if report is None or is_share_group else await load_skipped_metadata(cluster, name)
+    metadata = {} if report is None or is_share_group else await load_skipped_metadata(cluster, name, offsets)
     await cluster.move_offsets(name, offsets, planned=planned, share=is_share_group, metadata=metadata)
 
 

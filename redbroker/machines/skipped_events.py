@@ -109,7 +109,7 @@ class SkippedRange:
     """So many of `skipped_count` lie before `start`, because the group has got them since."""
     is_declared: bool = False
     is_closed: bool = False
-    """Whether a member with a handler for the type has had the partition since. Then the range must not grow."""
+    """Whether it must not grow: a member with a handler has had the partition since, or a seek has passed records."""
 
     @property
     def cursor(self) -> Cursor:

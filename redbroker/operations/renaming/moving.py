@@ -33,7 +33,7 @@ async def rename_group(
     deadline_s = asyncio.get_running_loop().time() + seconds_max
     moved_count = 0
     await cluster.load_report(catalog.ALL_GROUPS_RENAMES)  # a worker that cannot store the rename refuses here
-    metadata = await load_skipped_metadata(cluster, plan.old)
+    metadata = await load_skipped_metadata(cluster, plan.old, plan.offsets)
     commit = partial(cluster.move_offsets, plan.old, planned={}, share=False, metadata=metadata)
     async with cluster.caller.audit_block("rename group", group=plan.old, to=plan.new):
         # The offsets come first: if the service starts after an interrupted rename, it must not begin at the start.

@@ -11,9 +11,10 @@ import shlex
 import signal
 import subprocess
 import sys
+import time
 from collections import Counter
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -95,9 +96,7 @@ class Shop:
             kafka_tls_ca_file=self.teams.servers.authority.ca,
         )
 
-    @contextmanager
-    def run(self, handled: Collection[str], declared: Collection[str] = (), **options: Any) -> Iterator[None]:
-        """Run a version of the service. The block begins and ends when it has read everything."""
+    def build_version(self, handled: Collection[str], declared: Collection[str] = (), **options: Any) -> RedBroker:
         app = self.build_app()
         value_type: Any = Added
         for name in (*handled, *declared):
@@ -109,8 +108,11 @@ class Shop:
 
         for name in handled:
             group.on(CLASSES[name])(handle)
-        with self.run_app(app):
-            yield
+        return app
+
+    def run(self, handled: Collection[str], declared: Collection[str] = (), **options: Any) -> Any:
+        """Run a version of the service. The block begins and ends when it has read everything."""
+        return self.run_app(self.build_version(handled, declared, **options))
 
     @contextmanager
     def run_app(self, app: RedBroker) -> Iterator[None]:
@@ -175,6 +177,7 @@ def test_the_command_in_the_log_repairs_a_sender_that_was_deployed_first(
     assert command in teams.redis("group rerun --dry-run", shop.group, "first:0:1").err
     assert "send 3 skipped events" in teams.redis.out("group resend-skipped --dry-run", shop.group)
     assert "--yes" in teams.redis.error("group resend-skipped", shop.group)
+    assert "frist" in teams.redis.error("group resend-skipped --yes --topic frist", shop.group)
 
     caplog.clear()
     with shop.run(["added", "fee", "tip"], dlq="first.dlq"):
@@ -278,6 +281,20 @@ def test_a_seek_back_counts_nothing_twice_and_doubles_nothing(teams: Teams) -> N
     with shop.run(["added", "fee"]):
         shop.resend()
     assert (shop.calls, shop.count_skipped()) == ([2, 3, 0, 1], {})
+
+
+def test_events_that_a_seek_has_passed_are_not_resent(teams: Teams) -> None:
+    shop = Shop(teams, "passed")
+    shop.send("fee")
+    shop.deploy(["added"])
+    shop.send("fee", "fee")
+    teams.redis.out("group seek --to end --yes", shop.group)
+    shop.send("fee")
+    shop.deploy(["added"])
+    assert shop.count_skipped() == {"fee": 2}
+    with shop.run(["added", "fee"]):
+        shop.resend()
+    assert (shop.calls, shop.count_skipped()) == ([0, 3], {})
 
 
 def test_a_flood_of_types_is_counted_without_filling_the_commit(teams: Teams) -> None:
@@ -434,6 +451,38 @@ def test_each_event_is_handled_once_whatever_is_deployed_and_resent(
                 teams.redis.out("group rename --yes", shop.group, f"renamed{seed}x{step}")
             shop.group = f"renamed{seed}x{step}"
 
+    with shop.run(list(CLASSES), **options):
+        shop.resend("--type=fee", "--type=tip")
+    assert sorted(shop.calls) == list(range(len(shop.types)))
+    assert shop.count_skipped() == {}
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("seed", range(3))
+def test_each_event_is_handled_once_while_versions_run_side_by_side(
+    teams: Teams, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """Partitions move between processes with and without a handler, while events arrive and are resent."""
+    draw = random.Random(seed)
+    shop = Shop(teams, f"rolling{seed}", partitions=3)
+    options = [{}, {"exactly_once": True, "dlq": f"rolling{seed}.dlq"}, {"parallel_by_key": 4}][seed % 3]
+    monkeypatch.setattr(resend_skipped, "WAIT_S", 0)
+    with start_blocking_portal() as portal, ExitStack() as all_processes:
+        processes: list[ExitStack] = []
+        for _ in range(10):
+            app = shop.build_version(["added", *draw.sample(["fee", "tip"], draw.randint(0, 2))], **options)
+            process = all_processes.enter_context(ExitStack())
+            process.enter_context(portal.wrap_async_context_manager(app))
+            processes.append(process)
+            for _ in range(3):
+                shop.send(*draw.choices(list(CLASSES), k=9))
+                time.sleep(draw.uniform(0, 0.5))
+                teams.redis("group resend-skipped --yes --type fee --type tip", shop.group)
+            if len(processes) == 3:
+                processes.pop(draw.randrange(3)).close()
+    shop.deploy(["added"], **options)
+    missing_types = [name for number, name in enumerate(shop.types) if number not in shop.calls]
+    assert shop.count_skipped() == Counter(missing_types)
     with shop.run(list(CLASSES), **options):
         shop.resend("--type=fee", "--type=tip")
     assert sorted(shop.calls) == list(range(len(shop.types)))
