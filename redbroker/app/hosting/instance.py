@@ -58,6 +58,8 @@ log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
 LAST_CHECK_S = 0.5
 """How long a stop waits to find out whether records that the app has sent are lost."""
+SLOW_STOP_S = 1.0
+"""After so long, a stop checks the storage, and waits as long again for its response."""
 NO_STREAMS = (
     "The app has streams, which keep their state in Redis, but its URL begins with kafka://. Fix: use the URL of Redis,"
     " or move the streams into an app of their own."
@@ -225,8 +227,13 @@ class Instance:
         """Finish what has begun, commit, and leave the groups. It does nothing if the instance does not run."""
         stack = self._stack
         self._stack = None
-        if stack is not None:
+        if stack is None:
+            return
+        explaining = asyncio.create_task(self._explain_slow_stop())
+        try:
             await stack.aclose()
+        finally:
+            await cancel_and_wait(explaining)
 
     def start_runners(self) -> None:
         """Check the types of the topics that the app reads. Then start all runners and background tasks."""
@@ -546,6 +553,23 @@ class Instance:
         if groups and not only_sends:
             work += f"; groups: {', '.join(groups)}"
         log.info("Storage: %s%s", format_storage_name(self.connection.settings.storage_url), work)
+
+    async def _explain_slow_stop(self) -> None:
+        """Log a warning if the stop takes long, and the storage does not respond."""
+        await asyncio.sleep(SLOW_STOP_S)
+        if not self.is_connected:
+            return
+        engine = self.connection.engine
+        began_s = asyncio.get_running_loop().time()
+        with contextlib.suppress(TimeoutError):
+            async with timeout(SLOW_STOP_S):
+                if await engine.is_reachable():
+                    return
+        if self.is_connected and not engine.groups.pauses.was_blocked_since(began_s):
+            log.warning(
+                "The app stops, but its storage does not respond. It waits up to drain_s for its unsent records, and"
+                " some seconds for its last commits."
+            )
 
     async def _finish_sending(self) -> None:
         """Let calls of other threads and unsent records finish within the longest `drain_s`, and close the producer."""
