@@ -357,7 +357,9 @@ class RedisStore:
         self, member: str, rules: Callable[[], ShareRules], on_dead: OnDead, now_s: Callable[[], float]
     ) -> ShareReader:
         engine = self._engine
-        return ShareReader(engine.shares, engine.log, self._queue, member, rules, on_dead, keep=True, now_s=now_s)
+        return ShareReader(
+            engine.shares, engine.log, self._queue, member, rules, on_dead, keep=True, once=True, now_s=now_s
+        )
 
     async def begin_unique(self, topic: Topic, number: int, offset: int, id: str, unique: str) -> bool:
         """Mark a job with a unique key as begun, so that its key cannot cancel it. Return False if it was cancelled."""

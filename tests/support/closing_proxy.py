@@ -16,6 +16,8 @@ class ClosingProxy:
 
     def __init__(self, target_port: int) -> None:
         self.port = free_port()
+        self.lose_next: bytes | None = None
+        """The next reply that contains these bytes is lost, and its connection is closed."""
         self._target_port = target_port
         self._lock = threading.Lock()
         self._sockets: set[socket.socket] = set()
@@ -59,12 +61,16 @@ class ClosingProxy:
                 return
             self._sockets |= {client, target}
         for source, sink in ((client, target), (target, client)):
-            threading.Thread(target=self._copy, args=[source, sink], daemon=True).start()
+            threading.Thread(target=self._copy, args=[source, sink, sink is client], daemon=True).start()
 
-    def _copy(self, source: socket.socket, sink: socket.socket) -> None:
+    def _copy(self, source: socket.socket, sink: socket.socket, has_replies: bool) -> None:
         with contextlib.suppress(OSError):
             sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             while data := source.recv(PIECE_BYTES):
+                marker = self.lose_next
+                if has_replies and marker is not None and marker in data:
+                    self.lose_next = None
+                    break
                 sink.sendall(data)
         with self._lock:
             self._sockets -= {source, sink}

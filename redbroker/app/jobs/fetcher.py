@@ -129,6 +129,7 @@ class JobFetcher:
         self._has_room = False
         self._read_count = 0  # how often a partition was read without an error
         self._read_errors: dict[tuple[str, int], KafkaError] = {}  # by topic and partition, until a read succeeds
+        self._failed_partitions = set[tuple[str, int]]()  # in which a failed read may have locked jobs
         self.expired_count = 0
         """The number of jobs that were locked here after an earlier lock had expired."""
 
@@ -261,9 +262,23 @@ class JobFetcher:
                 self._parked_count += max(0, self._outages.count_put_back() - earlier_count)
             if locked_count >= max_jobs:
                 break
+        if self._failed_partitions and not self._store.has_only_kafka_apis:
+            await self._return_undelivered_jobs()
         if errors and not locked_count:
             await self._back_off(errors[0])
         return bool(locked_count or errors)
+
+    async def _return_undelivered_jobs(self) -> None:
+        """Put back the jobs that failed reads have locked. Otherwise they would wait, and lose an attempt.
+
+        A partition is left for later while its reads still fail, so that it does not hold up the others.
+        """
+        for topic, partition in self._membership.partitions:
+            name = (topic.name, partition)
+            if name in self._failed_partitions and name not in self._read_errors:
+                with contextlib.suppress(KafkaError):  # it is repeated after the next read
+                    await self._locks.return_unknown_jobs(self.reader.share(topic, partition))
+                    self._failed_partitions.remove(name)
 
     def _note_read_errors(
         self, partitions: Sequence[tuple[Topic, int]], deliveries: Sequence[Delivery | KafkaError]
@@ -276,6 +291,7 @@ class JobFetcher:
         for (topic, partition), delivery in zip(partitions, deliveries, strict=True):
             if isinstance(delivery, KafkaError):
                 self._read_errors[topic.name, partition] = delivery
+                self._failed_partitions.add((topic.name, partition))
             elif delivery.ranges or not has_found_jobs:
                 self._read_count += 1
                 self._read_errors.pop((topic.name, partition), None)

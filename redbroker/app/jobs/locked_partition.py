@@ -164,6 +164,11 @@ class LockedPartition:
         return not self.jobs and self._send_task is None
 
     @property
+    def known_offsets(self) -> set[int]:
+        """The offsets of the jobs that wait or run here, or whose acknowledgement is not stored yet."""
+        return self.jobs.keys() | self._unacknowledged.keys()
+
+    @property
     def is_catching_up(self) -> bool:
         """Whether jobs with overdue locks are about to be renewed or acknowledged. Calls that fail do not count."""
         if self._late_jobs:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Callable, Iterable, Iterator
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.locked_partition import LockedPartition
@@ -13,6 +14,7 @@ from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import INTERVAL_S, RateLimitedLog
 from redbroker.client.consumer.wakeup import Wakeup
+from redbroker.engine.shares.shares import Acknowledgement
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.attempt import Attempt
@@ -28,6 +30,7 @@ log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.runner"))
 RENEWALS_PER_LOCK = 3
 RENEWALS_PER_LOCK_AFTER_ERROR = 20
 """How often locks are renewed within the duration of one lock."""
+OFFSET_MAX = 2**53
 
 
 class JobLocks:
@@ -149,6 +152,24 @@ class JobLocks:
         finally:
             for partition in self.partitions:
                 partition.end_read()
+
+    async def return_unknown_jobs(self, share: Share) -> None:
+        """Put back the jobs of a partition that a read has locked, but that never arrived. They lose no attempt.
+
+        This returns all offsets except the known ones: Redis ignores those that this member has not locked. So no read
+        may run meanwhile. Raises KafkaError.
+        """
+        topic, partition = share.topic_partition
+        known_offsets = set[int]()
+        for locked_partition in self._partitions.get((topic.hex, partition), {}).values():
+            known_offsets |= locked_partition.known_offsets
+        returns = [
+            Acknowledgement("return", before + 1, after - 1)
+            for before, after in pairwise([-1, *sorted(known_offsets), OFFSET_MAX])
+            if after - before > 1
+        ]
+        any_leader_epoch = -1
+        await share.acknowledge(self._member_id, self.limits, returns, any_leader_epoch)
 
     async def flush(self) -> None:
         """Wait until all finished jobs are acknowledged."""

@@ -194,6 +194,7 @@ def build_reader(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareRea
         rules=lambda: ShareRules(limits, committed=True),
         on_dead=on_dead,
         keep=True,
+        once=True,
         exists=group_exists,
     )
     reader.new_first = request.new_first

@@ -173,6 +173,8 @@ class ShareReader:
     With `recent`, records are also read from the memory of this worker. With `keep`, records that were read but not
     locked are kept for the next `read`, which takes up to `max_bytes` for each partition. `now_s` is the clock by which
     locks end; the default is that of the event loop.
+
+    With `once`, a `read` returns an error if it may have locked records whose reply was lost.
     """
 
     def __init__(
@@ -186,6 +188,7 @@ class ShareReader:
         *,
         recent: bool = False,
         keep: bool = False,
+        once: bool = False,
         now_s: Callable[[], float] | None = None,
         exists: Callable[[], Awaitable[bool]] | None = None,
     ) -> None:
@@ -197,6 +200,7 @@ class ShareReader:
         self._on_dead = on_dead
         self._recent = recent
         self._keep = keep
+        self._once = once
         self._sources: dict[tuple[bytes, int], Source] = {}
         self._exists = exists
         self.new_first = False
@@ -510,7 +514,13 @@ class ShareReader:
         read_errors: Outcomes = {}
         read = partial(self._read_new, [source], read_errors, max_bytes, committed)
         acquire = partial(
-            source.share.acquire, self._member, limits, max_records=max_records, whole=whole, new_first=self.new_first
+            source.share.acquire,
+            self._member,
+            limits,
+            max_records=max_records,
+            whole=whole,
+            new_first=self.new_first,
+            once=self._once,
         )
         in_one_trip = self._has_few_new_records(source, max_bytes)
         if in_one_trip and whole and self._count_notified_records(source) > max_records:

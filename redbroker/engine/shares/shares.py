@@ -214,6 +214,7 @@ class SharePartition:
         begin: int = NEW_GROUP,
         new_first: bool = False,
         notified_epoch: int = -1,
+        once: bool = False,
     ) -> Acquired:
         """Lock up to `max_records` records for a member: first those that are due again, then new ones before `end`.
 
@@ -225,6 +226,8 @@ class SharePartition:
 
         Pass `notified_epoch` if the caller has not read the records yet, and knows `end` only from a notification. New
         records are then locked only if the partition still has this leader epoch, and no open transaction.
+
+        If the reply is lost, its records stay locked. The request is then repeated, or with `once` raises KafkaError.
         """
         leader_epoch, next_offset, wait_ms, delayed_ms, *ranges = await self._shares.storage.run(
             script("acquire"),
@@ -254,6 +257,7 @@ class SharePartition:
                 int(limits.one_by_one),
                 limits.alone_from or limits.attempts_max,
             ),
+            once=once,
         )
         return Acquired(
             leader_epoch, next_offset, wait_ms, delayed_ms, [AcquiredRange._make(fields) for fields in ranges]
