@@ -28,7 +28,7 @@ from redbroker.engine.groups.maintenance import require_empty
 from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Commit, parse_partition_field
 from redbroker.engine.groups.renames import FOLLOWS, find_new_name, is_copied
 from redbroker.machines.assigned_group import AssignedGroup
-from redbroker.machines.consumer_group import ConsumerHeartbeat
+from redbroker.machines.consumer_group import ConsumerGroup, ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE
 from redbroker.machines.reservation import PLACEHOLDER_PREFIX, Reserve, is_placeholder
 from redbroker.machines.skipped_events import read_ledgers
@@ -55,6 +55,7 @@ class Succession(NamedTuple):
     topic: str
     process_id: str
     host: str
+    service: str
 
     @property
     def member_id(self) -> str:
@@ -125,7 +126,7 @@ async def _needs_reservation(engine: Engine, succession: Succession) -> bool:
         await _require_consumer_group(engine, old, group)
     link = await engine.renames.find_link(old, topic)
     if link is None:
-        return True
+        return await _check_service(engine, succession, group)
     if link.new == new:
         if link.since_ms is None:  # `redbroker group rename` has done it
             return False
@@ -138,6 +139,36 @@ async def _needs_reservation(engine: Engine, succession: Succession) -> bool:
         f"formerly = {old!r} is wrong: another group continues its work in {topic} already. Fix: name that group, which"
         " was the last name of this one.",
     )
+
+
+async def _check_service(engine: Engine, succession: Succession, group: Group) -> bool:
+    """Return whether the old group may be of this service. Raises if it is another's, and has work in the topic."""
+    old, topic = succession.old, succession.topic
+    services = _find_services(group, topic)
+    if not services or succession.service in services:
+        return True
+    offsets = await _load_offsets(engine, old, topic)
+    if not offsets.commits and not _has_readers(group, topic):
+        return False
+    owner = min(services)
+    raise KafkaError(
+        ErrorCode.INVALID_REQUEST,
+        f"formerly = {old!r} is wrong: that is a group of the service {owner}, which would get no more records of"
+        f" {topic}. This service is {succession.service}. Fix: correct or remove formerly. If you have renamed the"
+        f" service, too, deploy it once with RedBroker(service_name={owner!r}).",
+    )
+
+
+def _find_services(group: Group, topic: str) -> set[str]:
+    """Return the services that are known to use a group in a topic, or if there is none, in other topics."""
+    if not isinstance(group, ConsumerGroup):
+        return set()
+    uses = [(name, service) for name, (service, _) in group.handlers.items()]
+    for member in group.members.values():
+        if member.label is not None:  # 0.9 stores only these
+            uses += [(name, member.label.service) for name in member.topics]
+    services_in_topic = {service for name, service in uses if name == topic}
+    return services_in_topic or {service for _, service in uses}
 
 
 def _has_readers(group: Group, topic: str) -> bool:

@@ -1,4 +1,4 @@
-"""Warns if a group is new in a topic that the same handler of the same service has read under another name."""
+"""Finds out whether a group is new in a topic that the same handler of the same service has read under another name."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from redbroker.admin.reports import ReportRequest, catalog
 from redbroker.admin.reports.namesakes import load_namesakes
 from redbroker.app.handlers.reports import load_names
 from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.errors import ErrorCode, KafkaError
 
 if TYPE_CHECKING:
     from redbroker.app.handlers.subscription import Subscription
@@ -26,8 +27,11 @@ ORDINAL = re.compile(r"(?<![v0-9])[0-9]+")
 """A number that is no version."""
 
 
-async def warn_if_renamed(engine: ClientEngine, subscription: Subscription, label: MemberLabel) -> None:
-    """Log a warning if a new group seems to be a renamed one. Raises retriable errors."""
+async def check_for_rename(engine: ClientEngine, subscription: Subscription, label: MemberLabel) -> None:
+    """Log a warning if a new group seems to be a renamed one. Raises retriable errors.
+
+    Raises INVALID_REQUEST instead if the group has `formerly`: it is meant to continue, but has found no offsets.
+    """
     group = subscription.group
     topic = subscription.topic.name
     if is_generated(group, pid=os.getpid()):
@@ -37,6 +41,14 @@ async def warn_if_renamed(engine: ClientEngine, subscription: Subscription, labe
     namesakes = [name for name in namesakes if name not in subscription.other_groups]
     if subscription.options["inbox"] is None:  # with an inbox, each event is for one process only
         namesakes = [name for name in namesakes if not are_instances(name, group, host=socket.gethostname())]
+    if namesakes and subscription.formerly is not None:
+        raise KafkaError(
+            ErrorCode.INVALID_REQUEST,
+            f"formerly = {subscription.formerly!r} is wrong: that group has no offsets in {topic}. The handler"
+            f" {label.handler} of the service {label.service} has read this topic as the group"
+            f" {' and '.join(map(repr, namesakes))}. Fix: write formerly={namesakes[0]!r}, or remove formerly if"
+            f" {group!r} is meant as a new group.",
+        )
     if namesakes:
         log.warning(
             "Group %r is new in %s, but the handler %s of the service %s has read this topic as the group %s. The new"

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.admin.reports import ReportRequest, catalog
 from redbroker.admin.reports.namesakes import load_stream_topics
 from redbroker.app.calls.shared_name import describe_shared_name
-from redbroker.app.handlers.forgotten_rename import warn_if_renamed
+from redbroker.app.handlers.forgotten_rename import check_for_rename
 from redbroker.app.handlers.new_group import is_group_new, log_old_records
 from redbroker.app.handlers.renamed_group import load_earlier_names
 from redbroker.app.handlers.reports import load_names
@@ -39,14 +39,21 @@ class GroupStart:
         self._subscription = subscription
         self._engine = connection.engine
         self._consumer = consumer
+        assert consumer._label is not None
+        self._label = consumer._label
         self._clock = clock
         self._due_step: DueStep | None = None
         self._former_name: FormerName | None = None
         if subscription.formerly is not None:
             from redbroker.app.renaming.former_name import FormerName  # it loads the modules of administration
 
-            topic = subscription.topic.name
-            self._former_name = FormerName(connection, old=subscription.formerly, new=subscription.group, topic=topic)
+            self._former_name = FormerName(
+                connection,
+                old=subscription.formerly,
+                new=subscription.group,
+                topic=subscription.topic.name,
+                service=self._label.service,
+            )
 
     @contextlib.asynccontextmanager
     async def prepare(self) -> AsyncIterator[None]:
@@ -58,7 +65,7 @@ class GroupStart:
             subscription.reserved_group = subscription.formerly if is_reserved else None
             await self._repeat_until_answered(self._load_earlier_names)
             await self._repeat_until_answered(self._log_if_shared)
-            await self._repeat_until_answered(self._log_if_new)
+            await self._repeat_until_answered(self._check_if_new)
             yield
 
     async def _repeat_until_answered(self, look_up: Callable[[], Awaitable[None]]) -> None:
@@ -78,17 +85,18 @@ class GroupStart:
             self._engine, subscription.topic.name, subscription.group, subscription.formerly
         )
 
-    async def _log_if_new(self) -> None:
-        """Say what a group without offsets in the topic is about to do."""
+    async def _check_if_new(self) -> None:
+        """Say what a group without offsets in the topic is about to do. Raises if its `formerly` is wrong."""
         subscription = self._subscription
         topic = subscription.topic.name
         config = self._consumer.config
         # A group that begins at the end repeats nothing, and is often one of many with the same handler.
         is_harmless = config.auto_offset_reset in ("latest", "none") and subscription.options["inbox"] is None
-        if is_harmless or not await is_group_new(self._engine, topic, subscription.group):
+        if is_harmless and subscription.formerly is None:
             return
-        if self._consumer._label is not None:
-            await warn_if_renamed(self._engine, subscription, self._consumer._label)
+        if not await is_group_new(self._engine, topic, subscription.group):
+            return
+        await check_for_rename(self._engine, subscription, self._label)
         await log_old_records(self._engine, topic, config, self._clock.now_ms())
 
     async def _log_if_shared(self) -> None:

@@ -55,10 +55,12 @@ class FormerName:
     `waits_for` says why the subscription has not begun, or is None. `error` is what its last attempt has failed with.
     """
 
-    def __init__(self, connection: Connection, *, old: str, new: str, topic: str) -> None:
+    def __init__(self, connection: Connection, *, old: str, new: str, topic: str, service: str) -> None:
         self._connection = connection
         self._cluster = make_cluster(connection)
-        self._succession = Succession(old, new, topic, process_id=uuid4().hex, host=socket.gethostname())
+        self._succession = Succession(
+            old, new, topic, process_id=uuid4().hex, host=socket.gethostname(), service=service
+        )
         self._name = f"Group {new!r} of {topic}"
         self._renewal: asyncio.Task[None] | None = None
         self.error: KafkaError | None = None
@@ -154,6 +156,7 @@ class FormerName:
                 topic=succession.topic,
                 process_id=succession.process_id,
                 host=succession.host,
+                service=succession.service,
                 release=release,
             )
             return int(raise_if_error(response).member_epoch)

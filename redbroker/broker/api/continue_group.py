@@ -29,6 +29,7 @@ API = api(
         topic             str
         process_id        str
         host              str
+        service           str
         release           bool
     """,
     response="""
@@ -52,6 +53,7 @@ async def continue_group(request: Any, ctx: RequestContext) -> Any:
         topic=request.topic,
         process_id=request.process_id,
         host=request.host[:NAME_CHARACTERS_MAX],
+        service=request.service,
     )
     was_stored = await is_stored(ctx.engine, succession)
     if was_stored and not ctx.allows(Permission.READ_GROUP, succession.old, quiet=True):

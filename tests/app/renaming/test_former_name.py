@@ -23,6 +23,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.engine.groups.offsets import Commit, Offsets
 from redbroker.engine.groups.renames import Renames
 from redbroker.engine.interface import require_redis
+from redbroker.machines import consumer_group
 from tests.operations.skipped.test_resending import Shop
 from tests.support.apps import instance_of
 from tests.support.repetitions import seeds
@@ -87,6 +88,14 @@ class Service:
 def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     messages = [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
     return [message for message in messages if "appendonly" not in message]  # that is about the test's Redis
+
+
+async def run_until_refused(app: RedBroker) -> str:
+    """Return the failure of a process."""
+    with contextlib.suppress(KafkaError):
+        async with app:
+            await until(lambda: app.health()["failure"])
+    return app.health()["failure"]
 
 
 async def load_new_names(url: str) -> dict[str, str]:
@@ -320,12 +329,54 @@ async def test_a_former_name_that_never_existed_has_no_effect(caplog: pytest.Log
 
 
 @pytest.mark.virtual_time
-async def test_the_warning_names_the_right_name_after_a_typo(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("start", ["earliest", "latest"])
+async def test_a_typo_is_refused_with_the_right_name(valkey: Server, start: str) -> None:
     service = Service(valkey.url)
     await service.run_once("old")
-    await service.run_once("new", "odl")
-    [warning] = list_warnings(caplog)
-    assert "formerly='old'" in warning
+    service.options["auto_offset_reset"] = start
+    assert "write formerly='old'" in await run_until_refused(service.build("new", "odl"))
+    await service.run_once("new", "old")
+    service.check()
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("state", ["running", "running in 0.9", "stopped"])
+async def test_the_group_of_another_service_is_refused(
+    valkey: Server, state: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if state == "running in 0.9":
+        monkeypatch.setattr(consumer_group, "remember_handler", lambda group, _: group)
+    mails = Service(valkey.url, service_name="mails")
+    books = Service(valkey.url, service_name="books")
+    await mails.run_once("mailer")
+    async with contextlib.nullcontext() if state == "stopped" else mails.build("mailer"):
+        await asyncio.sleep(1)
+        assert "a group of the service mails" in await run_until_refused(books.build("ledger", "mailer"))
+    await mails.run_once("mailer")
+    mails.check()
+    assert not books.attempts
+    assert await load_new_names(valkey.url) == {}
+
+
+@pytest.mark.virtual_time
+async def test_a_group_that_another_service_has_in_another_topic_is_left_alone(valkey: Server) -> None:
+    await Service(valkey.url, ("letters",), service_name="mails").run_once("mailer")
+    async with Service(valkey.url, service_name="books").build("ledger", "mailer") as app:
+        await until(lambda: app.health()["subscriptions"][0]["partitions"])
+        mailer = await require_redis(app.connection.engine).groups.get("mailer")
+        assert not mailer.members
+
+
+@pytest.mark.virtual_time
+async def test_the_advice_for_a_service_that_is_renamed_too(valkey: Server) -> None:
+    service = Service(valkey.url, service_name="accounting")
+    await service.run_once("old")
+    service._settings["service_name"] = "ledger"
+    assert "service_name='accounting'" in await run_until_refused(service.build("new", "old"))
+    for service_name in ("accounting", "ledger"):
+        service._settings["service_name"] = service_name
+        await service.run_once("new", "old")
+    service.check()
 
 
 def test_one_app_cannot_have_both_names() -> None:
