@@ -49,11 +49,11 @@ def format_headline(group: GroupSnapshot) -> str:
 
 
 def describe_outage(outage: OutageRow) -> str:
-    """Return a line such as `book waits for an outage since 2026-01-31 12:00:00 (38 s), in 2 processes: OSError`."""
+    """Return a line such as `An outage holds up book since 2026-01-31 12:00:00 (38 s), in 2 processes: OSError`."""
     since = f"{format_time(outage['since_ms'])} ({format_duration(outage['duration_s'])})"
     member_count = len(outage["members"])
     processes = "1 process" if member_count == 1 else f"{member_count:,} processes"
-    return f"{outage['function']} waits for an outage since {since}, in {processes}: {outage['reason']}"
+    return f"An outage holds up {outage['function']} since {since}, in {processes}: {outage['reason']}"
 
 
 def render(group: GroupSnapshot, history: Sequence[str] = ()) -> RenderableType:

@@ -89,7 +89,7 @@ def test_an_outage_is_shown_until_it_ends_or_its_process_dies(valkey: Server, tm
             assert began_ms <= outage["since_ms"] <= time.time() * 1000
         for function, line in [*DESCRIBES.items(), ("greet", "queue list"), ("greet", "group describe a.mails")]:
             text = commands.out(line)
-            assert text.count(f"{function} waits for an outage since 20") == 1
+            assert text.count(f"An outage holds up {function} since 20") == 1
             assert r"in 1 process: ConnectionError: <b>[red]\x1b[2J https://***@bank" in text
             assert "hunter2" not in text
         site = stack.enter_context(running_console(storage_url))

@@ -27,6 +27,7 @@ from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.ticks import shorten_to_tick
 from redbroker.base.types import split_into_chunks
+from redbroker.base.units import format_count
 from redbroker.engine.groups.group_list import encode_summary
 from redbroker.engine.groups.group_types import GROUP_TYPES, is_subscribed
 from redbroker.engine.groups.offsets import NO_COMMIT, parse_partition_field
@@ -366,7 +367,7 @@ class Maintenance:
         if status.type and status.type not in GROUP_TYPES:
             raise later_group.build_unknown_type_group(status.type).error
         if status.expired:
-            log.info("Group %r: the sessions of %d members have expired.", name, len(status.expired))
+            log.info("Group %r: %s expired.", name, format_count(len(status.expired), "session"))
             await self.expire(name, status.expired)
         elif 0 < status.deadline_ms <= status.now_ms:
             await self._groups.step(name, Tick())
