@@ -63,6 +63,7 @@ class FormerName:
         )
         self._name = f"Group {new!r} of {topic}"
         self._renewal: asyncio.Task[None] | None = None
+        self._is_news = False  # whether the rename was not stored yet, or this process has had to wait
         self.error: KafkaError | None = None
         self.waits_for: str | None = f"it takes over the work of its former name {old!r}"
 
@@ -92,8 +93,10 @@ class FormerName:
         now_s = asyncio.get_running_loop().time
         warning_due_s = now_s() + LONG_WAIT_S
         has_logged = False
+        self._is_news = not await self._is_stored()
         while (obstacle := await self._try_to_take_over()) is not None:
             self.waits_for = obstacle
+            self._is_news = True
             if not has_logged:
                 log.info("%s waits: %s", self._name, obstacle)
                 has_logged = True
@@ -123,9 +126,21 @@ class FormerName:
             if not error.retriable and error.code not in REPEATED:
                 raise
             return f"it cannot take over the work of {self._succession.old!r} yet: {error}"
-        retries = format_count(moved_count, "waiting retry record")
-        log.info("%s continues the work of %r, and has got %s.", self._name, self._succession.old, retries)
+        if moved_count:
+            retries = format_count(moved_count, "waiting retry record")
+            log.info("%s continues the work of %r, with %s.", self._name, self._succession.old, retries)
+        elif self._is_news:
+            log.info("%s continues the work of %r.", self._name, self._succession.old)
         return None
+
+    async def _is_stored(self) -> bool:
+        """Return whether an earlier process is known to have carried out this rename."""
+        succession = self._succession
+        try:
+            renames = await self._connection.engine.load_renames()
+        except KafkaError:  # only a log line depends on it
+            return False
+        return any(rename["old"] == succession.old and rename["topic"] == succession.topic for rename in renames)
 
     async def _reserve(self) -> int:
         """Take over the offsets, and reserve the old name. Return the epoch of the placeholder, or `NOT_RESERVED`."""
