@@ -533,7 +533,8 @@ class RedBroker(StreamSources, EarlierAttributes):
         waiting        the `seconds` and the `reason` while an app with an outbox runs but has not connected, or None
         sending        the `stalls` of the records that the app sends
         subscriptions  a dictionary for each subscription, with its state, lag, counts, `stalls` and `reruns`. While
-                       records wait for an outage, `outage` has its `since_ms`, `seconds` and `reason`
+                       records wait for an outage, `outage` has its `since_ms`, `seconds` and `reason`, and the number
+                       of `unfinished_records`
         queues         a dictionary for each queue whose jobs this process runs
         streams        the state of the streams, or None
         schema_waits   why records wait for the schema registry, by topic

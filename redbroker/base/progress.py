@@ -5,6 +5,7 @@ The rule knows no causes. So it also finds a request that hangs, and a task that
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, get_args
 
@@ -36,6 +37,7 @@ class DueStep(NamedTuple):
     partition  its partition, such as `orders:0`; None if it is for all partitions
     marker     a value that changes whenever the step advances
     reason     why it may not advance, such as its last error; None if nothing is known
+    is_logged  False if the owner of the step logs a long wait itself, because a short stall is normal
     """
 
     step: Step
@@ -43,6 +45,7 @@ class DueStep(NamedTuple):
     marker: object = None
     reason: object = None
     limit_s: float = STALLED_S
+    is_logged: bool = True
 
 
 class Stall(NamedTuple):
@@ -59,11 +62,14 @@ class StallDetector:
 
     def __init__(self) -> None:
         self._waits: dict[tuple[Step, str | None], tuple[object, float]] = {}  # the marker, and how long it has stayed
+        self.margin_s = math.inf
+        """The least time that a step had left until its limit, at the last observation. Not above 0 in a stall."""
 
     def observe(self, due_steps: Iterable[DueStep], elapsed_s: float) -> list[Stall]:
         """Return the stalled steps, the oldest first. `elapsed_s` is the time since the last call."""
         earlier_waits = self._waits
         self._waits = {}
+        self.margin_s = math.inf
         stalls = []
         for due in due_steps:
             key = (due.step, due.partition)
@@ -73,6 +79,7 @@ class StallDetector:
                 if earlier_marker == due.marker:
                     waited_s = earlier_waited_s + elapsed_s
             self._waits[key] = (due.marker, waited_s)
+            self.margin_s = min(self.margin_s, due.limit_s - waited_s)
             if waited_s >= due.limit_s:
                 stalls.append(Stall(due.step, due.partition, round(waited_s, 1), str(due.reason or NO_RESPONSE)))
         return sorted(stalls, key=lambda stall: stall.seconds, reverse=True)

@@ -136,6 +136,8 @@ class SubscriptionCommits:
         self._commit_lock = asyncio.Lock()
         self.starting: TopicPartition | None = None
         """The partition whose first record waits for `start`."""
+        self.has_logged_recovery = False
+        """Whether the log says that a previous member died. Clear it when partitions are assigned."""
 
     async def start(self, partition: TopicPartition, offset: int) -> None:
         """Read the deliveries that earlier members counted. Call it before the first record, at `offset`."""
@@ -169,18 +171,23 @@ class SubscriptionCommits:
                 owned.marks = RecordMarks(last_suspect_offset, asyncio.get_running_loop().time)
                 # The previous member may have passed its last mark without another commit.
                 owned.count_below_offset = max(offset, last_suspect_offset) + self._counted_offsets
-            log.info(
-                "%s: its previous member died or lost its connection, or its log was truncated. Deliveries of the next"
-                " %d records are counted.",
-                partition,
-                self._counted_offsets,
-            )
+            self._log_recovery()
         self.partitions[partition] = owned
         # If this process died before a position from `latest` is stored, the next one would skip this record.
         has_unstored_start = self._consumer.commits.apply_resets(partition, NO_OFFSET) != NO_OFFSET
         could_skip = has_unstored_start and self._consumer.config.auto_offset_reset != "earliest"
         if self._counts_deliveries or could_skip:
             await self._commit_deliveries(partition)
+
+    def _log_recovery(self) -> None:
+        """Log that the previous member died, in one line for all partitions that were assigned together."""
+        if self.has_logged_recovery:
+            return
+        self.has_logged_recovery = True
+        log.info(
+            "Group %r continues after a process that ended or lost its connection. Some records may be handled again.",
+            self._consumer.config.group_id,
+        )
 
     async def _load_deliveries(self, partition: TopicPartition) -> tuple[bool, dict[int, int]]:
         """Return whether the previous member died, and how often it delivered the records that are still in the log.

@@ -270,6 +270,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
         busy_s = min(self.executor.oldest_s, self._schema_waits.seconds_since_long_wait)
         is_stuck = busy_s > self.subscription.stuck_after_s
         waiting_s = measure_oldest_s(self.executor.list_first_waiting(), self._clock.now_ms())
+        outage = self.outages.health()
+        if outage is not None:  # the lag leaves out the records in flight, which can be all that wait
+            outage = {**outage, "unfinished_records": consumer_health.lag_records + self.executor.in_flight}
         return {
             "topic": self.subscription.topic.name,
             "group": self.subscription.group,
@@ -286,7 +289,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             "skipped": counts.skipped + sum(self.consumer.skipped().values()),
             "unhandled": counts.unhandled,
             "inbox_skipped": counts.inbox_skipped,
-            "outage": self.outages.health(),
+            "outage": outage,
             "outages": self.outages.count,
             **self._group_start.describe_wait(),
         }
@@ -612,8 +615,13 @@ class SubscriptionRunner(Runner, RebalanceListener):
                 is_permanent = not error.retriable and error.code not in PARTITION_LOST_ERRORS
                 if self.buffer is not None and is_permanent:
                     raise  # with `exactly_once`, the transaction has a result that can never be stored
-                log.info(
-                    "Group %r: a commit failed and is repeated in %s s: %s", self.subscription.group, COMMIT_S, error
+                level = logging.DEBUG if error.retriable else logging.INFO  # if it lasts, it is a stall
+                log.log(
+                    level,
+                    "Group %r: a commit failed and is repeated in %s s: %s",
+                    self.subscription.group,
+                    COMMIT_S,
+                    error,
                 )
 
     async def _wait_for_next_commit(self) -> None:
@@ -664,6 +672,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         `auto_offset_reset` is `latest`: no retry may be skipped.
         """
         self.commits.forget(partitions)
+        self.commits.has_logged_recovery = False
         self._idle_partitions.update(partitions)
         self._deleted_topics.add({partition.topic for partition in partitions})
         if self.consumer.config.auto_offset_reset != "earliest":

@@ -25,6 +25,7 @@ from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.app.hosting.restarts import RestartableRunner, wait_for_positions
 from redbroker.app.hosting.stalls import StallWatch
+from redbroker.app.hosting.storage_outage import StorageOutage
 from redbroker.app.hosting.waiting_health import describe_waiting_runners
 from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.runner import QueueRunner
@@ -96,7 +97,8 @@ class Instance:
         self._stack: contextlib.AsyncExitStack | None = None
         self.supervisor = Supervisor()
         self._restartable_runners: list[RestartableRunner] = []
-        self._sending_watch = StallWatch("The app", lambda: self.producer._list_due_steps())
+        self._storage_outage = StorageOutage(lambda: self.connection.engine)
+        self._sending_watch = StallWatch("The app", lambda: self.producer._list_due_steps(), self._storage_outage)
         self.stream_defaults: dict[str, Any] = {}  # for the consumer of the streams, unless the app has these settings
         self.only_sends = False
         self.is_lifespan = False  # of a web framework
@@ -330,6 +332,7 @@ class Instance:
         stack.callback(sender.relayed_ids.clear)
         stack.push_async_callback(self._finish_sending)
         stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._sending_watch.run()))
+        stack.push_async_callback(cancel_and_wait, asyncio.create_task(self._storage_outage.run()))
         queues = [queue.options for queue in declared.queues.values()]
         self.topics = AppTopics(self.connection.engine, declared.topics, declared.subscriptions, queues)
         self.producer._state.find_or_create_topic = self.topics.find_or_create
@@ -454,7 +457,7 @@ class Instance:
 
     def _run_runners(self, factories: list[Callable[[], Runner]]) -> None:
         """Create a runner with each factory, and run it and its watch for stalls."""
-        self._restartable_runners = [RestartableRunner(make_runner) for make_runner in factories]
+        self._restartable_runners = [RestartableRunner(make_runner, self._storage_outage) for make_runner in factories]
         for restartable in self._restartable_runners:
             work = restartable.run() if self.restarts_failed_runners else restartable.runner.run()
             self._supervise(work, f"{restartable.runner.failure_message} until the app restarts")

@@ -12,6 +12,7 @@ from redbroker.app.calls.handler import LATE_CALLS_MAX
 from redbroker.app.calls.runner import Runner
 from redbroker.app.calls.threads import Threads
 from redbroker.app.hosting.stalls import OBSERVE_S, StallWatch
+from redbroker.app.hosting.storage_outage import StorageOutage
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import LoggedTracebacks, format_error
@@ -36,25 +37,28 @@ class RestartableRunner:
     `watch` and the counts of reruns continue across restarts.
     """
 
-    def __init__(self, make_runner: Callable[[], Runner]) -> None:
+    def __init__(self, make_runner: Callable[[], Runner], storage_outage: StorageOutage) -> None:
         self._make_runner = make_runner
         self.runner = make_runner()
         self.failure: Exception | None = None
-        self.watch = StallWatch(self.runner.name, self._list_due_steps)
+        self.watch = StallWatch(self.runner.name, self._list_due_steps, storage_outage)
         self._earlier_reruns = Counter[RerunCause]()
 
     def health(self) -> dict[str, Any]:
         """Return the health of the runner, with its stalls and reruns.
 
-        While it is stalled or has failed, its lag is unknown, and is never reported as 0.
+        While it is stalled or has failed, its lag is unknown, and is never reported as 0. Nor is it 0 while work
+        waits for an outage, even if all of that work has been fetched.
         """
         health = self.runner.health()
         stalls = self.watch.stalls
-        if stalls or self.failure is not None:
+        waits_s = [stall.seconds for stall in stalls]
+        if outage := health.get("outage"):
+            waits_s.append(outage["seconds"])
+        if waits_s or self.failure is not None:
             count_key, age_key = self.runner.lag_keys
-            stalled_s = stalls[0].seconds if stalls else OBSERVE_S
             health[count_key] = max(health[count_key], 1)
-            health[age_key] = max(health[age_key], stalled_s)
+            health[age_key] = max(health[age_key], max(waits_s, default=OBSERVE_S))
         reruns = self._earlier_reruns + self.runner.count_reruns()
         health["stalls"] = [stall._asdict() for stall in stalls]
         health["reruns"] = {cause: reruns[cause] for cause in RERUN_CAUSES}

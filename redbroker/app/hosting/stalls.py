@@ -7,20 +7,27 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 
+from redbroker.app.hosting.storage_outage import CHECK_AHEAD_S, WARN_AGAIN_S, StorageOutage
 from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.errors import KafkaError
 from redbroker.base.progress import STEPS, DueStep, Stall, StallDetector, Step
 from redbroker.base.ticks import sleep_to_tick
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
 OBSERVE_S = 1.0
-WARN_AGAIN_S = 60.0
 
 
 class StallWatch:
-    """Keeps `stalls` up to date. `name` begins its log lines, as in "Queue mails"."""
+    """Keeps `stalls` up to date. `name` begins its log lines, as in "Queue mails".
 
-    def __init__(self, name: str, list_due_steps: Callable[[], Iterable[DueStep]]) -> None:
+    It logs no stalls that an outage of the storage explains: `storage_outage` logs that for the whole app.
+    """
+
+    def __init__(
+        self, name: str, list_due_steps: Callable[[], Iterable[DueStep]], storage_outage: StorageOutage
+    ) -> None:
+        self._storage_outage = storage_outage
         self._name = name
         self._list_due_steps = list_due_steps
         self._warned_s: dict[Step, float] = {}  # the time of the last warning, for the steps that are still stalled
@@ -35,14 +42,22 @@ class StallWatch:
             await sleep_to_tick(OBSERVE_S)
             # While the event loop is blocked, responses wait unread. That time says nothing about a step.
             elapsed_s = min(now_s() - began_s, 2 * OBSERVE_S)
-            self.stalls = detector.observe(self._list_due_steps(), elapsed_s)
-            if self.stalls or self._warned_s:
-                for step in STEPS:
-                    self._log_step(step, now_s())
+            due_steps = list(self._list_due_steps())
+            self.stalls = detector.observe(due_steps, elapsed_s)
+            if detector.margin_s <= CHECK_AHEAD_S:
+                errors = (due.reason for due in due_steps if isinstance(due.reason, KafkaError))
+                self._storage_outage.check_soon(next(errors, None))
+            if (self.stalls or self._warned_s) and not self._storage_outage.explains_stalls:
+                self._log_stalls(due_steps, now_s())
 
-    def _log_step(self, step: Step, now_s: float) -> None:
+    def _log_stalls(self, due_steps: list[DueStep], now_s: float) -> None:
+        unlogged = {(due.step, due.partition) for due in due_steps if not due.is_logged}
+        stalls = [stall for stall in self.stalls if (stall.step, stall.partition) not in unlogged]
+        for step in STEPS:
+            self._log_step(step, [stall for stall in stalls if stall.step == step], now_s)
+
+    def _log_step(self, step: Step, stalls: list[Stall], now_s: float) -> None:
         """Warn of a stalled step at once and then every `WARN_AGAIN_S`, in one line for all partitions. Log its end."""
-        stalls = [stall for stall in self.stalls if stall.step == step]
         if not stalls:
             if self._warned_s.pop(step, None) is not None:
                 log.info("%s: the step %r is no longer stalled.", self._name, step)

@@ -329,7 +329,8 @@ class LockedPartition:
                         self._unacknowledged.clear()
                         return
                     if not backoff.failures:
-                        log.warning(
+                        log.log(
+                            logging.DEBUG if error.retriable else logging.WARNING,  # if it lasts, it is a stall
                             "%s: %d finished jobs are not acknowledged yet. That is repeated: %s",
                             self._name,
                             len(outcomes),

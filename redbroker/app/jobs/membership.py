@@ -125,7 +125,8 @@ class ShareMembership:
                     if error.code in MEMBER_REMOVED_CODES:
                         self._epoch = JOIN
                     elif not backoff.failures:
-                        log.warning("Group %r: a heartbeat failed, and is repeated: %s", self.group, error)
+                        level = logging.DEBUG if error.retriable else logging.WARNING  # if it lasts, it is a stall
+                        log.log(level, "Group %r: a heartbeat failed, and is repeated: %s", self.group, error)
                     await backoff.sleep()
                     continue
                 self._is_heartbeat_due = False

@@ -74,7 +74,7 @@ class Scheduler:
                 wait_ms = await self._send_due(topic)
             except KafkaError as error:
                 if self._last_error is None:
-                    log.info("%s: looking for scheduled jobs failed, and is repeated: %s", topic.name, error)
+                    log.debug("%s: looking for scheduled jobs failed, and is repeated: %s", topic.name, error)
                 self._last_error = error
                 await asyncio.sleep(RETRY_S)
                 continue

@@ -44,8 +44,8 @@ log = logging.getLogger(__name__)
 SPREAD_S = 0.005
 """After a change, members send their heartbeats within this time, and not all at once."""
 RETRY_S = 0.1
-EXPLAIN_AFTER_S = 5.0
-"""A member that waits longer for partitions of other members logs the reason."""
+EXPLAIN_AFTER_S = 30.0
+"""A member that waits longer for partitions of other members warns. Their handlers may take `drain_s` to finish."""
 REMOVED = frozenset({ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH})
 """The group has removed this member, which may join again."""
 
@@ -120,7 +120,7 @@ class Membership:
         self._topic_names: dict[str, str] = {}  # topic names by ID, also of deleted topics
         self._confirmed_s = 0.0  # send time of the last heartbeat with a response
         self._warned_s = -1.0  # `_confirmed_s` at the last warning about the session
-        self._reconciled_s = 0.0  # when `reconciled` was true last
+        self._wait_warning_s: float | None = None  # when to warn; None unless it waits for other members
         self._responded = asyncio.Event()
         self._is_heartbeat_due = True
         self._heartbeat_count = 0  # of those that have succeeded
@@ -160,12 +160,18 @@ class Membership:
         """Whether the group has responded to no heartbeat for the session timeout."""
         return self._confirmed_s > 0 and asyncio.get_running_loop().time() - self._confirmed_s > self._session_s
 
+    @property
+    def _waits_for_others(self) -> bool:
+        """Whether other members still own partitions of this one, which has none left to give up itself."""
+        return not self.reconciled and self.owned <= self.target
+
     def list_due_steps(self) -> list[DueStep]:
         """Return the step `join` until a due heartbeat has succeeded, or while others own partitions of this member."""
         if self._is_heartbeat_due or self._has_timed_out:
             return [DueStep("join", partition=None, marker=self._heartbeat_count, reason=self.last_error)]
-        if not self.reconciled and self.owned <= self.target:
-            return [DueStep("join", partition=None, reason="other members still own partitions of this one")]
+        if self._waits_for_others:
+            reason = "other members still own partitions of this one"
+            return [DueStep("join", partition=None, reason=reason, is_logged=False)]  # see `_explain_wait`
         return []
 
     async def run(self) -> None:
@@ -285,7 +291,7 @@ class Membership:
         if not was_reported and self.owned == sent_owned:  # the group now knows the current `owned`
             self._owned_reported = True
         if self.epoch == 0:
-            self._reconciled_s = self._confirmed_s
+            self._wait_warning_s = None
             log.info("Group %r: joined as member %s.", self.group, self.member_id)
         if response.member_epoch != self.epoch:
             self._presence.check_soon()
@@ -346,29 +352,39 @@ class Membership:
         )
 
     def _warn_if_session_overdue(self) -> bool:
-        """Return whether the session may have expired, and log a warning once for each such gap between heartbeats."""
+        """Return whether the session may have expired, and log that once for each such gap between heartbeats."""
         if self.epoch <= 0 or not self._has_timed_out:
             return False
         if self._warned_s == self._confirmed_s:  # it has warned already since the last successful heartbeat
             return True
         self._warned_s = self._confirmed_s
         silent_s = asyncio.get_running_loop().time() - self._confirmed_s
-        log.warning(
+        # The connection warns of an outage, once for all groups. If the member was removed, that is a warning, too.
+        level = logging.WARNING if self._engine.groups.pauses.was_mostly_blocked(silent_s) else logging.INFO
+        log.log(
+            level,
             "Group %r: no heartbeat for %.1f s. The session timeout is %.1f s, so other members may own the partitions"
             " now. Reason: %s.",
             self.group,
             silent_s,
             self._session_s,
-            self._engine.groups.pauses.explain_silence(silent_s, "run blocking code in a thread"),
+            self._explain_silence(),
         )
         return True
 
+    def _explain_silence(self) -> str:
+        """Return why no heartbeat has succeeded since the last one."""
+        silent_s = asyncio.get_running_loop().time() - self._confirmed_s
+        return self._engine.groups.pauses.explain_silence(silent_s, "run blocking code in a thread")
+
     def _explain_wait(self) -> None:
         """Log one warning if this member has waited for `EXPLAIN_AFTER_S` for partitions of other members."""
-        if self.reconciled:
-            self._reconciled_s = self._confirmed_s
-        elif self._confirmed_s - self._reconciled_s > EXPLAIN_AFTER_S:
-            self._reconciled_s = math.inf  # prevents further warnings until the member is reconciled again
+        if not self._waits_for_others:
+            self._wait_warning_s = None
+        elif self._wait_warning_s is None:
+            self._wait_warning_s = self._confirmed_s + EXPLAIN_AFTER_S
+        elif self._confirmed_s > self._wait_warning_s:
+            self._wait_warning_s = math.inf  # one warning for each wait
             log.warning(
                 "Group %r: waiting for partitions that other members own. If a member hangs or cannot be reached, its"
                 " session expires within %.0f s (session_timeout_ms).",
@@ -385,12 +401,14 @@ class Membership:
         previous_error = self.last_error
         self.last_error = error
         if error.code in REMOVED:
-            self._warn_if_session_overdue()  # logs why the session expired, if it did
+            reason = str(error)
+            if self._warn_if_session_overdue():
+                reason = f"{self._explain_silence()}. {error}"
             log.warning(
                 "Group %r: member %s was removed and lost its partitions, so it joins again. Reason: %s",
                 self.group,
                 self.member_id,
-                error,
+                reason,
             )
             await self._lose_partitions()
             # Do not join again while a transaction is being stored. After a failover, the group can give this member

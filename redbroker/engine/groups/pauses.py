@@ -61,10 +61,16 @@ class Pauses:
         If the event loop was blocked for at least half of that time, the phrase says so and ends with `fix`. Otherwise
         it blames the server.
         """
-        self.check()
-        since_s = self._last_check_s - silent_s
-        # Add up the pauses, as far as they fall into the silent time.
-        blocked_s = sum(min(length_s, end_s - since_s) for end_s, length_s in self._recent_pauses if end_s > since_s)
-        if 2 * blocked_s >= silent_s:
-            return f"the event loop was blocked for {blocked_s:.1f} s. Fix: {fix}"
+        if self.was_mostly_blocked(silent_s):
+            return f"the event loop was blocked for {self._measure_blocked_s(silent_s):.1f} s. Fix: {fix}"
         return f"{self._server} did not respond"
+
+    def was_mostly_blocked(self, silent_s: float) -> bool:
+        """Return whether the event loop was blocked for at least half of the last `silent_s` seconds."""
+        self.check()
+        return 2 * self._measure_blocked_s(silent_s) >= silent_s
+
+    def _measure_blocked_s(self, period_s: float) -> float:
+        """Add up the pauses, as far as they fall into the `period_s` seconds before the last check."""
+        since_s = self._last_check_s - period_s
+        return sum(min(length_s, end_s - since_s) for end_s, length_s in self._recent_pauses if end_s > since_s)

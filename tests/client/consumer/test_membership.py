@@ -140,6 +140,7 @@ async def test_a_blocked_event_loop_is_logged(valkey: Server, caplog: pytest.Log
 async def test_after_an_outage_of_redis_the_log_does_not_blame_the_event_loop(
     caplog: pytest.LogCaptureFixture, fault: str
 ) -> None:
+    caplog.set_level("INFO", membership.log.name)
     settings = {"group_consumer_session_timeout_ms": 500, "group_consumer_heartbeat_interval_ms": 100}
     with Server("--appendonly", "yes") as server:
         async with Connection(server.url, storage_timeout_ms=5_000, **settings) as connection:

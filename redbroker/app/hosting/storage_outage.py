@@ -1,0 +1,79 @@
+"""Logs an outage of the storage once for the whole app, instead of once for each step that it stalls."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.base.progress import NO_RESPONSE, STALLED_S
+from redbroker.base.timeouts import timeout
+
+if TYPE_CHECKING:
+    from redbroker.engine.interface import ClientEngine
+
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
+
+PING_S = 2.0
+"""The storage is away if it does not respond within this time."""
+CHECK_AHEAD_S = 3.5
+"""The storage is checked so long before a step counts as stalled, so that the result is known by then."""
+CHECK_AGAIN_S = 0.5
+WARN_AGAIN_S = 60.0
+
+
+class StorageOutage:
+    """Checks the storage when a step is about to stall. While all steps advance, it has no timer and sends nothing.
+
+    `explains_stalls` is true while the storage is away, and until the steps have had time to continue.
+    """
+
+    def __init__(self, get_engine: Callable[[], ClientEngine]) -> None:
+        self._get_engine = get_engine
+        self._is_check_due = asyncio.Event()
+        self._error: KafkaError | None = None
+        self.explains_stalls = False
+
+    def check_soon(self, error: KafkaError | None) -> None:
+        """Note that a step is stalled or soon will be. `error` is the last one that the storage has caused, if any."""
+        self._error = error or self._error
+        self._is_check_due.set()
+
+    async def run(self) -> None:
+        """Check the storage on request, and log its outages, until cancelled."""
+        while True:
+            await self._is_check_due.wait()
+            while await self._is_away():
+                self.explains_stalls = True
+                await self._log_until_back()
+                await asyncio.sleep(STALLED_S)
+            self.explains_stalls = False
+            self._error = None
+            self._is_check_due.clear()
+
+    async def _log_until_back(self) -> None:
+        """Log that the outage has begun, every `WARN_AGAIN_S` that it goes on, and that it has ended."""
+        now_s = asyncio.get_running_loop().time
+        warned_s = now_s()
+        since_s = warned_s - STALLED_S + CHECK_AHEAD_S - PING_S  # when the first step began to wait
+        log.warning("The app waits for its storage, and continues when that is back: %s", self._error or NO_RESPONSE)
+        while await self._is_away():
+            if now_s() - warned_s >= WARN_AGAIN_S:
+                warned_s = now_s()
+                reason = self._error or NO_RESPONSE
+                log.warning("The app still waits for its storage, after %.0f s: %s", warned_s - since_s, reason)
+            await asyncio.sleep(CHECK_AGAIN_S)
+        log.warning("The storage is back after about %.0f s, and the app continues.", now_s() - since_s)
+
+    async def _is_away(self) -> bool:
+        """Return whether the storage fails to respond. If the event loop was blocked, the last result stays."""
+        engine = self._get_engine()
+        began_s = asyncio.get_running_loop().time()
+        try:
+            async with timeout(PING_S):
+                return not await engine.is_reachable()
+        except TimeoutError:
+            return self.explains_stalls or not engine.groups.pauses.was_blocked_since(began_s)
