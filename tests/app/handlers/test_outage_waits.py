@@ -253,6 +253,25 @@ async def test_a_bank_that_comes_and_goes_causes_no_dead_letter(
         assert_keys_in_order(shop.charged, key_count=20)
 
 
+async def test_a_bank_that_drops_every_tenth_call_causes_hardly_any_dead_letter(valkey: Server) -> None:
+    """One contradiction must not be enough to blame a record while others can be tried."""
+    dice = random.Random(1)
+
+    class ShopWithBadLine(Shop):
+        async def _call_bank(self, numbers: list[int], records: Sequence[Context | BatchRecord]) -> None:
+            self.is_away = dice.random() < 0.1
+            await super()._call_bank(numbers, records)
+
+    deadline_s = now_s() + 3_000
+    shop = ShopWithBadLine(valkey.url, partitions=3, attempts=1)
+    async with shop.app:
+        await shop.send(range(6_000), key_count=50)
+        while len(shop.charged) + len(shop.dead) < 6_000:
+            assert now_s() < deadline_s, shop.health
+            await asyncio.sleep(1)
+    assert len(shop.dead) <= 10
+
+
 @each_kind
 async def test_a_stop_does_not_wait_and_leaves_the_records_to_the_next_process(
     valkey: Server, options: dict[str, Any]

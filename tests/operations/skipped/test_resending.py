@@ -467,6 +467,13 @@ def test_each_event_is_handled_once_while_versions_run_side_by_side(
     shop = Shop(teams, f"rolling{seed}", partitions=3)
     options = [{}, {"exactly_once": True, "dlq": f"rolling{seed}.dlq"}, {"parallel_by_key": 4}][seed % 3]
     monkeypatch.setattr(resend_skipped, "WAIT_S", 0)
+    send = resend_skipped._send
+
+    async def send_twice(*arguments: Any) -> int:
+        """Do what two commands do that run at the same time."""
+        return max(await asyncio.gather(send(*arguments), send(*arguments)))
+
+    monkeypatch.setattr(resend_skipped, "_send", send_twice)
     with start_blocking_portal() as portal, ExitStack() as all_processes:
         processes: list[ExitStack] = []
         for _ in range(10):
