@@ -112,7 +112,10 @@ class RemoteGroups:
         if response.heartbeat_interval_ms not in (0, group.settings.group_consumer_heartbeat_interval_ms):
             interval = {"group_consumer_heartbeat_interval_ms": response.heartbeat_interval_ms}
             group.settings = group.settings.model_copy(update=interval)
-        return HeartbeatResponse(heartbeat.member_id, response.member_epoch, parse_assignment(response))
+        assigned = parse_assignment(response)
+        return HeartbeatResponse(
+            heartbeat.member_id, response.member_epoch, assigned, reconciled=not response.reconciling
+        )
 
     async def _read_configs(self, name: str) -> None:
         """Read the session timeout of a group from the brokers, and begin a new entry for the group with it.

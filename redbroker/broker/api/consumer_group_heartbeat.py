@@ -13,6 +13,7 @@
 * For an unknown group, a heartbeat with an epoch above 0 is UNKNOWN_MEMBER_ID, so that clients join again. After
   Kafka's GROUP_ID_NOT_FOUND, they would give up.
 * `label` is RedBroker's own field: see machines/member_label.py. Brokers that do not know its tag skip it.
+* So is `reconciling`, which tells the SDK that the member's assignment is not complete yet.
 * v1 adds SubscribedTopicRegex, and the client creates the member id. In v0, the coordinator does.
 """
 
@@ -70,6 +71,7 @@ API = api(
             topic_partitions     []     0+
                 topic_id         uuid   0+
                 partitions       []i32  0+
+        reconciling              bool   0+  #21058
     """,
 )
 Response = API.Response
@@ -92,6 +94,7 @@ async def consumer_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
         member_epoch=result.member_epoch,
         heartbeat_interval_ms=choose_interval_ms(group_settings, result.reconciled),
         assignment=None if result.assigned is None else build_assignment(API.response, "assignment", result.assigned),
+        reconciling=not result.reconciled,
     )
 
 

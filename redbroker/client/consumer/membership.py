@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import math
 import random
 import socket
 from collections import Counter
@@ -44,6 +43,8 @@ log = logging.getLogger(__name__)
 SPREAD_S = 0.005
 """After a change, members send their heartbeats within this time, and not all at once."""
 RETRY_S = 0.1
+MENTION_AFTER_S = 3.0
+"""A member that waits longer for partitions of other members says so, at the level INFO."""
 EXPLAIN_AFTER_S = 30.0
 """A member that waits longer for partitions of other members warns. Their handlers may take `drain_s` to finish."""
 REMOVED = frozenset({ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH})
@@ -120,7 +121,8 @@ class Membership:
         self._topic_names: dict[str, str] = {}  # topic names by ID, also of deleted topics
         self._confirmed_s = 0.0  # send time of the last heartbeat with a response
         self._warned_s = -1.0  # `_confirmed_s` at the last warning about the session
-        self._wait_warning_s: float | None = None  # when to warn; None unless it waits for other members
+        self._waits_since_s: float | None = None  # None unless it waits for other members
+        self._wait_level = logging.NOTSET  # of the last log line about this wait
         self._responded = asyncio.Event()
         self._is_heartbeat_due = True
         self._heartbeat_count = 0  # of those that have succeeded
@@ -291,7 +293,7 @@ class Membership:
         if not was_reported and self.owned == sent_owned:  # the group now knows the current `owned`
             self._owned_reported = True
         if self.epoch == 0:
-            self._wait_warning_s = None
+            self._waits_since_s = None
             log.info("Group %r: joined as member %s.", self.group, self.member_id)
         if response.member_epoch != self.epoch:
             self._presence.check_soon()
@@ -378,17 +380,24 @@ class Membership:
         return self._engine.groups.pauses.explain_silence(silent_s, "run blocking code in a thread")
 
     def _explain_wait(self) -> None:
-        """Log one warning if this member has waited for `EXPLAIN_AFTER_S` for partitions of other members."""
+        """Log a wait for partitions of other members: once after `MENTION_AFTER_S`, and once more as a warning."""
         if not self._waits_for_others:
-            self._wait_warning_s = None
-        elif self._wait_warning_s is None:
-            self._wait_warning_s = self._confirmed_s + EXPLAIN_AFTER_S
-        elif self._confirmed_s > self._wait_warning_s:
-            self._wait_warning_s = math.inf  # one warning for each wait
-            log.warning(
-                "Group %r: waiting for partitions that other members own. If a member hangs or cannot be reached, its"
-                " session expires within %.0f s (session_timeout_ms).",
+            self._waits_since_s = None
+            return
+        if self._waits_since_s is None:
+            self._waits_since_s = self._confirmed_s
+            self._wait_level = logging.NOTSET
+        waited_s = self._confirmed_s - self._waits_since_s
+        level = logging.WARNING if waited_s > EXPLAIN_AFTER_S else logging.INFO
+        if waited_s > MENTION_AFTER_S and level > self._wait_level:
+            self._wait_level = level
+            log.log(
+                level,
+                "Group %r: waiting for partitions that other members own, for %.0f s now. A running member hands"
+                " them over when its work is done. One that was killed or is cut off keeps them for up to %.0f s in all"
+                " (session_timeout_ms).",
                 self.group,
+                waited_s,
                 self._session_s,
             )
 

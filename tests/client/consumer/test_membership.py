@@ -233,6 +233,7 @@ async def test_a_consumer_can_be_closed_while_a_poll_waits_for_the_group() -> No
 async def test_a_member_that_waits_for_a_killed_one_logs_it(
     connection: Connection, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(membership, "MENTION_AFTER_S", 0.2)
     monkeypatch.setattr(membership, "EXPLAIN_AFTER_S", 0.5)
     await orders(connection, partitions=2)
     killed = ConsumerHeartbeat(
