@@ -409,7 +409,7 @@ class JobProcessor:
                 job.finish()
                 return
         if delay_ms is None:
-            await self._bury(record, attempt, attempt_number, error)
+            await self._bury(record, attempt, attempt_number, error, retry)
             job.finish()
             return
         self._chain.note_failure(record, error)
@@ -452,7 +452,14 @@ class JobProcessor:
             return
         await self._bury(record, attempt, attempts, error)
 
-    async def _bury(self, record: ConsumerRecord, attempt: Attempt | None, attempts: int, error: Exception) -> None:
+    async def _bury(
+        self,
+        record: ConsumerRecord,
+        attempt: Attempt | None,
+        attempts: int,
+        error: Exception,
+        retry: Retry | None = None,
+    ) -> None:
         """Store a job in the dead-letter topic after its last attempt, or log it if the queue has no such topic.
 
         For a job with `result=`, the error is stored as its result. A batch that cannot be decoded becomes one dead
@@ -479,6 +486,7 @@ class JobProcessor:
                 group=self._queue.name,
                 before=history,
                 tracebacks=self._tracebacks,
+                retry=retry,
             )
         else:
             name = format_record_position(history.topic, history.partition, history.offset)

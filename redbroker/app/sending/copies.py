@@ -6,7 +6,8 @@ import logging
 from functools import partial
 from typing import Any, Protocol
 
-from redbroker.app.retries import BEHIND_HEADER, SOURCE_HEADER, Headers, History, build_failure_headers
+from redbroker.app.retries import BEHIND_HEADER, SOURCE_HEADER, Headers, History, Retry, build_failure_headers
+from redbroker.app.sending.outage_hint import format_outage_hint
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import LoggedTracebacks, format_error, format_error_location
@@ -52,12 +53,14 @@ async def send_to_dlq(
     tracebacks: LoggedTracebacks,
     source: str | None = None,
     behind_offset: int | None = None,
+    retry: Retry | None = None,
 ) -> None:
     """Store a record in the dead-letter topic, with the error in its headers, and log the command that shows it.
 
     `before` has the record's earlier attempts and its origin. `source` is the topic of the subscription. It differs
     from that of the origin if the record has come with the headers of a failure, for example from a dead-letter topic.
     `behind_offset` is that of an earlier record which waits for a retry, so that the group cannot commit this one.
+    `retry` has the options of the function that has failed.
     """
     name = format_record_position(before.topic, before.partition, before.offset)
     headers = build_failure_headers(record, error, group, before=before)
@@ -71,10 +74,7 @@ async def send_to_dlq(
     else:  # it waits for a transaction, so it has no offset yet
         command = f"list {dead_letter.topic}"
     cause = format_error(error) + format_error_location(error)
-    log.error(
-        "%s is now a dead letter (redbroker dlq %s): %s",
-        name,
-        command,
-        cause,
-        exc_info=tracebacks.share(error, name),
-    )
+    exc_info = tracebacks.share(error, name)
+    if exc_info is error:  # equal failures share the hint, like the traceback
+        cause += format_outage_hint(error, retry)
+    log.error("%s is now a dead letter (redbroker dlq %s): %s", name, command, cause, exc_info=exc_info)
