@@ -101,6 +101,7 @@ class RemoteGroups:
                 server_assignor=heartbeat.assignor,
                 topic_partitions=None if heartbeat.owned is None else _group_by_topic(heartbeat.owned),
                 label=None if heartbeat.label is None else heartbeat.label._asdict(),
+                asks_if_reconciling=True,
             )
             if response.error_code == ErrorCode.GROUP_ID_NOT_FOUND and heartbeat.member_epoch > 0:
                 raise KafkaError(ErrorCode.UNKNOWN_MEMBER_ID, "The group was deleted.")

@@ -25,8 +25,8 @@ from tests.wire.samples import encoded, malformed, object_of
 load_apis()
 MESSAGES_EACH = quick_and_long(3, 12)
 BROKEN_MESSAGES_EACH = quick_and_long(6, 30)
-LABEL_TAG = 21058
-"""RedBroker's own field in heartbeats. Brokers skip a tag that they do not know, but kio raises."""
+OWN_TAGS = (21058, 21059)
+"""RedBroker's own fields in heartbeats. Brokers skip a tag that they do not know, but kio raises."""
 KAFKA_PYTHON = [
     importlib.import_module(f"kafka.protocol.{name}") for name in ("admin", "consumer", "metadata", "producer", "sasl")
 ]
@@ -75,7 +75,7 @@ def convert(line: Field, value: Any, theirs: Any, version: int, flexible: bool) 
 
 def same(struct: Struct, mine: Any, theirs: Any, version: int, flexible: bool) -> None:
     """Compare our object with a kio entity, which has its own types for durations, times and error codes."""
-    live = [line for line in struct.fields if version in line.versions and line.tag != LABEL_TAG]
+    live = [line for line in struct.fields if version in line.versions and line.tag not in OWN_TAGS]
     members = dataclasses.fields(theirs)
     assert len(live) == len(members), (struct.name, [f.name for f in live], [m.name for m in members])
     by_name = {m.name: getattr(theirs, m.name) for m in members}
@@ -146,8 +146,9 @@ def test_kio_reads_the_same_values(api: Any, side: str, count: int) -> None:
         read = kio_serial.entity_reader(entity)
         for _ in range(count):
             message = object_of(dice, struct, version, tame=True)
-            if any(line.tag == LABEL_TAG for line in struct.fields):
-                message.label = None
+            for line in struct.fields:
+                if line.tag in OWN_TAGS:
+                    setattr(message, line.name, None if line.name == "label" else False)
             data = encoded(struct, version, flexible, message)
             theirs, size = read(data, 0)
             assert size == len(data), f"v{version} {message}"

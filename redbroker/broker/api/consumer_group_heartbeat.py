@@ -13,7 +13,8 @@
 * For an unknown group, a heartbeat with an epoch above 0 is UNKNOWN_MEMBER_ID, so that clients join again. After
   Kafka's GROUP_ID_NOT_FOUND, they would give up.
 * `label` is RedBroker's own field: see machines/member_label.py. Brokers that do not know its tag skip it.
-* So is `reconciling`, which tells the SDK that the member's assignment is not complete yet.
+* So is `reconciling`: the member's assignment is not complete yet. Only a client that asks gets it, because some
+  decoders raise on an unknown tag.
 * v1 adds SubscribedTopicRegex, and the client creates the member id. In v0, the coordinator does.
 """
 
@@ -59,6 +60,7 @@ API = api(
             host                 str    0+
             pid                  i32    0+
             handler              str    0+
+        asks_if_reconciling      bool   0+  #21059
     """,
     response="""
         throttle_time_ms         i32    0+
@@ -94,7 +96,7 @@ async def consumer_group_heartbeat(request: Any, ctx: RequestContext) -> Any:
         member_epoch=result.member_epoch,
         heartbeat_interval_ms=choose_interval_ms(group_settings, result.reconciled),
         assignment=None if result.assigned is None else build_assignment(API.response, "assignment", result.assigned),
-        reconciling=not result.reconciled,
+        reconciling=request.asks_if_reconciling and not result.reconciled,
     )
 
 
