@@ -110,7 +110,6 @@ def _list_newest(settings: Settings, topic_name: str, count: int, output: Format
                 "attempts": row["attempts"],
                 "resent": "yes" if row["resent"] else None,
                 "dismissed": "yes" if row["dismissed"] else None,
-                "raised at": row["error_location"],
                 "cause": row["cause"][:CAUSE_CHARS_MAX],
             }
             for row in rows
