@@ -365,6 +365,7 @@ async def assemble(
     lifetime.run(lost_writes.run())
     for part in (topics, workers, group_maintenance, transaction_maintenance, held_up, pressure, janitor, expiry):
         lifetime.run(part.run())
+    renames = Renames(storage, settings.key_prefix, groups, offsets)
     return Engine(
         settings=settings,
         storage=storage,
@@ -380,7 +381,7 @@ async def assemble(
         groups=groups,
         presence=presence,
         offsets=offsets,
-        renames=Renames(storage, settings.key_prefix, groups, offsets),
+        renames=renames,
         shares=shares,
         share_offsets=ShareOffsets(groups, shares, topics),
         activity=Activity(storage, pressure, settings.key_prefix),
@@ -388,7 +389,9 @@ async def assemble(
         delayed=delayed,
         schedules=Schedules(shares, pressure),
         results=results,
-        lags=Lags(groups=groups, offsets=offsets, shares=shares, topics=topics, logs=log, status=status),
+        lags=Lags(
+            groups=groups, offsets=offsets, shares=shares, topics=topics, logs=log, status=status, renames=renames
+        ),
         dead_letters=dead_letters,
         status=status,
         pressure=pressure,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from redbroker.base.errors import KafkaError, value_or_raise
 
@@ -25,6 +25,8 @@ class LagRow(TypedDict):
     lag_s: float | None
     """The age of the oldest of these records."""
     error: str | None
+    renamed_to: NotRequired[str]
+    """The group that continues the work in this topic. It is empty if the reader may not see that group."""
 
 
 async def load_group_lag(engine: Engine, request: ReportRequest) -> list[LagRow] | None:
@@ -87,6 +89,10 @@ def _build_visible_rows(name: str, group_lag: GroupLag, request: ReportRequest) 
     rows = build_lag_rows(name, visible_lag)
     if group_lag.partitions and not visible_lag.partitions:
         return [_with_error(row, "it reads only topics that you may not describe") for row in rows]
+    rows_by_topic = {row["topic"]: row for row in rows}
+    for (topic, _), lag in visible_lag.partitions.items():
+        if not isinstance(lag, KafkaError) and lag.renamed_to:
+            rows_by_topic[topic]["renamed_to"] = lag.renamed_to if request.sees_group(lag.renamed_to) else ""
     return rows
 
 

@@ -7,6 +7,7 @@ here.
 
 A group reads every partition of a topic if it has committed in the topic, or if a member has a partition of it.
 A group without members also reads its retry topics: records can be sent there while its service is stopped.
+A renamed group has no lag in a topic that its new name reads, unless one of its own members has the partition again.
 
 A share group has no committed offsets. Its lag is the number of records before the high watermark that it has not
 finished, and of delayed records that are due. If it has not begun to read a partition, it will begin as
@@ -15,23 +16,27 @@ finished, and of delayed records that are due. If it has not begun to read a par
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Collection, Container, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_topic
+from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.groups.group_types import find_partition_owners
 from redbroker.engine.groups.offsets import NO_COMMIT, Committed, parse_partition_field
 from redbroker.engine.health.status import AT_ONCE
 from redbroker.engine.log.log import Bounds, gather_results
 from redbroker.machines.group import Group
+from redbroker.machines.reservation import is_placeholder
 from redbroker.machines.share_group import ShareGroup
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.groups import Groups
     from redbroker.engine.groups.offsets import Offsets
+    from redbroker.engine.groups.renames import Renames
     from redbroker.engine.health.status import ClusterStatus, RecordCount
     from redbroker.engine.log.log import Log
     from redbroker.engine.metadata.topic import Topic
@@ -40,6 +45,7 @@ if TYPE_CHECKING:
 
 RETRY_TOPICS_MAX = 20
 """A group has one for reruns, and one after each attempt but the last."""
+RENAMES_WAIT_S = 2.0
 
 
 class Backlog(NamedTuple):
@@ -96,6 +102,8 @@ class Lag(NamedTuple):
 
     Without a commit, `committed` is `NO_COMMIT` (offset -1). Share groups have a `backlog`. Their `committed` is the
     first record that is not finished, or `NO_COMMIT` if they have not begun to read.
+
+    `renamed_to` is the group that continues the work in this partition. Then `records` and `seconds` are 0.
     """
 
     committed: Committed
@@ -104,6 +112,7 @@ class Lag(NamedTuple):
     offsets: int
     seconds: float = 0.0
     backlog: Backlog | None = None
+    renamed_to: str | None = None
 
     @property
     def first_offset(self) -> int:
@@ -168,7 +177,14 @@ class Lags:
     """Computes the lag of groups: `engine.lags`."""
 
     def __init__(
-        self, groups: Groups, offsets: Offsets, shares: Shares, topics: Topics, logs: Log, status: ClusterStatus
+        self,
+        groups: Groups,
+        offsets: Offsets,
+        shares: Shares,
+        topics: Topics,
+        logs: Log,
+        status: ClusterStatus,
+        renames: Renames,
     ) -> None:
         self._groups = groups
         self._offsets = offsets
@@ -176,6 +192,7 @@ class Lags:
         self._topics = topics
         self._logs = logs
         self._status = status
+        self._renames = renames
 
     async def read(self, names: Sequence[str], *, partitions_max: int | None = None) -> list[GroupLag | KafkaError]:
         """Return the lag of each group, in the order of `names`.
@@ -204,7 +221,26 @@ class Lags:
                 from_next = counts.get((reading.topic, reading.partition, lag.next_offset, lag.high_watermark))
                 lag = lag.without_hidden(from_first, from_next, now_ms)
             reading.group_lag.partitions[TopicPartition(reading.topic.name, reading.partition)] = lag
+        await self._clear_renamed(
+            {name: lag for name, lag in zip(names, results, strict=True) if isinstance(lag, GroupLag)}
+        )
         return results
+
+    async def _clear_renamed(self, group_lags: Mapping[str, GroupLag]) -> None:
+        """Set the lag to 0 where another name has taken over the work. If the renames cannot be read, it stays."""
+        unowned = [(name, key) for name, group_lag in group_lags.items() for key in _list_unowned(group_lag)]
+        if not unowned:
+            return
+        new_names = {}
+        with contextlib.suppress(KafkaError, TimeoutError):
+            async with timeout(RENAMES_WAIT_S):
+                new_names = {(rename["old"], rename["topic"]): rename["new"] for rename in await self._renames.load()}
+        for name, partition in unowned:
+            lags = group_lags[name].partitions
+            lag = lags[partition]
+            new_name = new_names.get((name, partition.topic))
+            if new_name and isinstance(lag, Lag):
+                lags[partition] = lag._replace(records=0, seconds=0.0, renamed_to=new_name)
 
     async def _load_offset_lags(self, readings: Sequence[Reading]) -> list[Lag | KafkaError]:
         """Return the lag in offsets for each of the `readings`, which are pairs of a group and a partition.
@@ -295,6 +331,15 @@ class Lags:
         backlog = Backlog.from_share_state(state, end)
         lag = backlog.waiting + backlog.running + backlog.retrying
         return Lag(committed, end, records=lag, offsets=lag, backlog=backlog)
+
+
+def _list_unowned(group_lag: GroupLag) -> list[TopicPartition]:
+    """Return the partitions of a consumer group that no member reads. The placeholder of a rename reads nothing."""
+    group = group_lag.group
+    if group is None or isinstance(group, ShareGroup):
+        return []
+    owned = {field for field, owner in find_partition_owners(group).items() if not is_placeholder(owner)}
+    return [partition for partition in group_lag.partitions if f"{partition.topic}:{partition.partition}" not in owned]
 
 
 def _list_retry_topics(topics: Collection[str], group: str, existing: Container[str]) -> list[str]:
