@@ -15,6 +15,7 @@ from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
 from redbroker.cli.output import build_table, select_columns, watch
 from redbroker.cli.shared import Format
+from redbroker.machines.skipped_events import format_resend_command
 from redbroker.operations.wording import format_duration, format_ranges
 
 if TYPE_CHECKING:
@@ -62,7 +63,7 @@ def render(group: GroupSnapshot, history: Sequence[str] = ()) -> RenderableType:
 
     outages = map(describe_outage, group.get("outages", []))
     lines: list[RenderableType] = [format_headline(group), *outages, *render_details(group)]
-    lines += _render_skipped(group.get("skipped", []))
+    lines += _render_skipped(group["group"], group.get("skipped", []))
     if history:
         lines += ["", *history]
     return Lines(*lines)
@@ -94,8 +95,8 @@ def render_details(group: GroupSnapshot) -> list[RenderableType]:
     return lines + _format_processes(group["members"])
 
 
-def _render_skipped(rows: Sequence[SkippedRow]) -> list[RenderableType]:
-    """Return a table of the events that a group has skipped, and the commands that give them to it."""
+def _render_skipped(group: str, rows: Sequence[SkippedRow]) -> list[RenderableType]:
+    """Return a table of the events that a group has skipped, and the command that gives them to it."""
     from rich.segment import Segment, Segments
 
     if not rows:
@@ -111,11 +112,17 @@ def _render_skipped(rows: Sequence[SkippedRow]) -> list[RenderableType]:
         for row in rows
     ]
     lines: list[RenderableType] = ["", build_table(table_rows)]
-    if commands := dict.fromkeys(row["command"] for row in rows if row["command"]):
-        lines.append("once the group has a handler, this gives it the skipped events:")
-        for command in commands:  # as segments, so that a narrow terminal adds no line break to a command
-            lines.append(Segments([Segment(f"  {escape_controls(command)}")], new_lines=True))  # noqa: PERF401
-    return lines
+    sendable_rows = [row for row in rows if row["command"]]
+    if not sendable_rows:
+        return lines
+    command = next((row["command"] for row in sendable_rows if not row["declared"]), None)
+    if command:
+        lines.append("once the group has a handler for an unexpected type, this gives it the skipped events:")
+    else:
+        lines.append("skipping is normal. If you add a handler later, this gives it the earlier events of its type:")
+        command = format_resend_command(group, ["TYPE"])
+    # As a segment, so that a narrow terminal adds no line break to the command.
+    return [*lines, Segments([Segment(f"  {escape_controls(command)}")], new_lines=True)]
 
 
 def _format_processes(members: Sequence[MemberRow]) -> list[str]:

@@ -98,8 +98,11 @@ def _print_findings(plan: ResendPlan) -> None:
             waiting = format_count(counts.waiting, "event")
             print_note(escape_controls(f"Already sent, and waiting for the group: {waiting} {events}."))
     if plan.other_types:
-        command = format_resend_command(plan.group, sorted(plan.other_types))
-        print_note(escape_controls(f"The group has skipped other types, which are not sent. To send them: {command}"))
+        names = sorted(plan.other_types)
+        note = f"Types that stay skipped: {', '.join(map(repr, names))}."
+        if not plan.sendable_count:  # the user has probably meant one of these
+            note += f" If the group has got handlers for them: {format_resend_command(plan.group, names)}"
+        print_note(escape_controls(note))
     for note in plan.notes:
         print_note(escape_controls(note))
 

@@ -36,6 +36,19 @@ def render_timeline(search: Search, timeline: Timeline, schemas: SchemaValues) -
         for outcome in line.outcomes:
             yield from _render_outcome(line, outcome, group_chars)
         yield Text()
+    yield from _render_resend_commands(timeline)
+
+
+def _render_resend_commands(timeline: Timeline) -> Iterator[Text]:
+    """Yield each command for unexpected events once. Other skips are normal, so they share one general line."""
+    skips = [outcome for line in timeline.lines for outcome in line.outcomes if outcome.resend_command]
+    if commands := dict.fromkeys(outcome.resend_command for outcome in skips if outcome.is_unexpected):
+        yield Text("once a group has a handler for an unexpected type, this gives it the skipped events:")
+        for command in commands:
+            yield Text(INDENT + escape_controls(command))
+    elif skips:
+        command = "redbroker group resend-skipped GROUP --type=TYPE"
+        yield Text(f"skipping is normal. If you add a handler later: {command}", style="dim")
 
 
 def _map_places(search: Search) -> dict[RecordPosition, str]:
@@ -94,8 +107,6 @@ def _render_outcome(line: Line, outcome: Outcome, group_chars: int) -> Iterator[
     )
     row.rstrip()
     yield row
-    if outcome.resend_command:
-        yield Text(f"{2 * INDENT}once it has a handler: {escape_controls(outcome.resend_command)}")
     if outcome.state == "dead" and (letter := outcome.dead_letter):
         arguments = f"{shlex.quote(letter.topic)} {letter.partition}:{letter.offset}"
         yield Text(f"{2 * INDENT}see:    redbroker dlq show {arguments}")

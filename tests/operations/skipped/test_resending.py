@@ -203,11 +203,21 @@ def test_a_declared_type_is_sent_only_by_its_name(teams: Teams) -> None:
         assert "has skipped 1 event of a type" in page
         assert f"Skipped by {shop.group}" in site.text("/trace?value=declared-1")
         assert "All groups are done" in site.text("/trace?value=declared-0")
-        assert f"fee 2 no handler {rows[1]['command']}" in page
+        assert "fee 2 no handler" in page
+        assert page.count("resend-skipped") == 1
+    assert teams.redis.out("group describe", shop.group).count("resend-skipped") == 1
+    assert "skipping is normal" in teams.redis.out("trace declared-0")
     with shop.run(["added", "fee", "tip"]):
         result = teams.redis("group resend-skipped --yes", shop.group)
         assert shop.calls == [1]
-        follow(teams.redis, result.err)
+        assert "stay skipped: 'fee'" in result.err
+        assert "resend-skipped" not in result.err
+        description = teams.redis.out("group describe", shop.group)
+        assert "skipping is normal" in description
+        assert description.count("resend-skipped") == 1
+        with running_console(teams.storage.url) as site:
+            assert "Skipping is normal" in site.text(f"/group?name={shop.group}")
+        follow(teams.redis, teams.redis("group resend-skipped --yes", shop.group).err)
     assert shop.calls == [1, 0, 2]
 
 
