@@ -123,6 +123,8 @@ class ShareMembership:
                     if error.code in PERMISSION_DENIED_CODES:
                         raise
                     if error.code in MEMBER_REMOVED_CODES:
+                        if self._epoch != JOIN:  # the group responds again, so the long delay of an outage is over
+                            backoff.failures = 0
                         self._epoch = JOIN
                     elif not backoff.failures:
                         level = logging.DEBUG if error.retriable else logging.WARNING  # if it lasts, it is a stall
