@@ -246,7 +246,7 @@ async def test_a_label_stays_with_its_member_and_ends_when_another_process_repla
     assert await list_labels() == [None]
 
 
-async def test_only_a_client_that_asks_is_told_that_it_is_reconciling(worker: DirectWorker) -> None:
+async def test_only_a_client_that_asks_learns_that_it_is_reconciling(worker: DirectWorker) -> None:
     await worker.topic("orders", 3)
     await join(worker, "a", "orders")
     assert not (await join(worker, "b", "orders")).reconciling
