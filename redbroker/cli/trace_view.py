@@ -97,8 +97,7 @@ def _render_outcome(line: Line, outcome: Outcome, group_chars: int) -> Iterator[
         facts.append(f"attempt {outcome.attempts}" if is_running else format_count(outcome.attempts, "failed attempt"))
     if outcome.due_ms is not None:
         facts.append(f"due {format_time(outcome.due_ms)}")
-    error = f"{outcome.error} ({outcome.error_location})" if outcome.error_location else outcome.error
-    facts += filter(None, (error, outcome.detail))
+    facts += filter(None, (outcome.error, outcome.detail))
     style = "yellow" if outcome.is_unexpected else STATE_STYLES.get(outcome.state, "")
     row = Text.assemble(
         f"{INDENT}{escape_controls(outcome.group):<{group_chars}}  ",
@@ -107,6 +106,8 @@ def _render_outcome(line: Line, outcome: Outcome, group_chars: int) -> Iterator[
     )
     row.rstrip()
     yield row
+    if outcome.error_location:
+        yield Text(f"{2 * INDENT}at:     {escape_controls(outcome.error_location)}")
     if outcome.state == "dead" and (letter := outcome.dead_letter):
         arguments = f"{shlex.quote(letter.topic)} {letter.partition}:{letter.offset}"
         yield Text(f"{2 * INDENT}see:    redbroker dlq show {arguments}")

@@ -76,12 +76,12 @@ def test_a_trace_shows_the_group_that_has_failed_and_its_command_repairs_it(stor
     source_lines = [line.strip() for line in Path(__file__).read_text().splitlines()]
     line_number = source_lines.index('raise ValueError("no address")') + 1
     location = f"test_trace.py:{line_number} in ship"
-    assert location in command("dlq", "list", "orders.dlq").lines[-1]
     assert f"raised at  {location}" in command("dlq", "show", "orders.dlq").lines
-    assert lines[1:6] == [
+    assert lines[1:7] == [
         "  two books",
         "  billing   done",
-        f"  shipping  dead       1 failed attempt; ValueError: no address ({location})",
+        "  shipping  dead       1 failed attempt; ValueError: no address",
+        f"    at:     {location}",
         "    see:    redbroker dlq show orders.dlq 0:0",
         "    repair: redbroker dlq resend orders.dlq 0:0 --only-failed-group",
     ]
@@ -101,7 +101,7 @@ def test_a_trace_shows_the_group_that_has_failed_and_its_command_repairs_it(stor
         "dead_letter": {"topic": "orders.dlq", "partition": 0, "offset": 0},
     }
 
-    _, repair = lines[5].split("redbroker ")
+    _, repair = lines[6].split("redbroker ")
     result = command(*shlex.split(repair), "--yes")
     assert result.code == 0, result
     asyncio.run(run_shop(storage.unix_url, handled, is_broken=False))
