@@ -287,7 +287,8 @@ async def test_a_process_that_alone_has_an_outage_leaves_the_jobs_to_another(val
         await broken.send(range(100))
         await asyncio.sleep(10)
         async with Service(valkey.url, bank, kind).app:
-            await until(lambda: len(bank.charged) >= 100 - HELD_MAX, 10)
+            # Every two seconds, either process may get the jobs that were put back.
+            await until(lambda: len(bank.charged) >= 100 - HELD_MAX, HOLD_S - 10)
     assert bank.attempts == {1}
 
 
