@@ -17,6 +17,7 @@ import logging
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
+from redbroker.app.calls.outage_hint import format_outage_hint
 from redbroker.app.calls.outage_rule import EARLY_CALL, Call, OutageRule
 from redbroker.app.retries import Retry, list_causes
 from redbroker.base.background import cancel_and_wait
@@ -279,6 +280,13 @@ class Outages:
     def has_suspects(self) -> bool:
         """Whether there is anything to `forget`."""
         return bool(self._dependency_of)
+
+    def format_hint(self, error: BaseException, retry: Retry | None) -> str:
+        """Return how work could have waited for this error, or "" if that needs no option or would not help."""
+        probe = self._database_probe
+        if probe is not None and probe.is_connection_error(error):
+            return ""
+        return format_outage_hint(error, retry)
 
     def has_own_probe(self, work: Hashable) -> bool:
         """Return whether excused work waits for a database, so that no other work has to be tried."""

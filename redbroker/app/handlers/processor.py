@@ -379,7 +379,7 @@ class RecordProcessor:
             tracebacks=self._chain.tracebacks,
             source=source,
             behind_offset=self.find_failed_before(record),
-            retry=self._subscription.options["retry"],
+            hint=self.outages.format_hint(error, self._subscription.options["retry"]),
         )
         self._counts.dead += 1
 

@@ -51,6 +51,7 @@ class RecordOutages:
         self._subscription = subscription
         self._outages = outages
         self.begin_call = outages.begin_call
+        self.format_hint = outages.format_hint
         self.out_of_turn: set[Work] = set()
         """The records that run now, although an earlier one of their partition waits."""
         self.has_untried: Callable[[Handler, ConsumerRecord], bool] = lambda handler, record: False

@@ -486,7 +486,7 @@ class JobProcessor:
                 group=self._queue.name,
                 before=history,
                 tracebacks=self._tracebacks,
-                retry=retry,
+                hint=self._outages.outages.format_hint(error, retry),
             )
         else:
             name = format_record_position(history.topic, history.partition, history.offset)

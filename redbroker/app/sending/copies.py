@@ -6,8 +6,7 @@ import logging
 from functools import partial
 from typing import Any, Protocol
 
-from redbroker.app.retries import BEHIND_HEADER, SOURCE_HEADER, Headers, History, Retry, build_failure_headers
-from redbroker.app.sending.outage_hint import format_outage_hint
+from redbroker.app.retries import BEHIND_HEADER, SOURCE_HEADER, Headers, History, build_failure_headers
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import LoggedTracebacks, format_error, format_error_location
@@ -53,14 +52,14 @@ async def send_to_dlq(
     tracebacks: LoggedTracebacks,
     source: str | None = None,
     behind_offset: int | None = None,
-    retry: Retry | None = None,
+    hint: str = "",
 ) -> None:
     """Store a record in the dead-letter topic, with the error in its headers, and log the command that shows it.
 
     `before` has the record's earlier attempts and its origin. `source` is the topic of the subscription. It differs
     from that of the origin if the record has come with the headers of a failure, for example from a dead-letter topic.
     `behind_offset` is that of an earlier record which waits for a retry, so that the group cannot commit this one.
-    `retry` has the options of the function that has failed.
+    `hint` ends the log line.
     """
     name = format_record_position(before.topic, before.partition, before.offset)
     headers = build_failure_headers(record, error, group, before=before)
@@ -76,5 +75,5 @@ async def send_to_dlq(
     cause = format_error(error) + format_error_location(error)
     exc_info = tracebacks.share(error, name)
     if exc_info is error:  # equal failures share the hint, like the traceback
-        cause += format_outage_hint(error, retry)
+        cause += hint
     log.error("%s is now a dead letter (redbroker dlq %s): %s", name, command, cause, exc_info=exc_info)

@@ -11,7 +11,7 @@ import httpx
 import pytest
 
 from redbroker import RedBroker, Retry
-from redbroker.app.sending.outage_hint import format_outage_hint
+from redbroker.app.calls.outage_hint import format_outage_hint
 from tests.support.servers import Server
 from tests.support.waiting import until
 
