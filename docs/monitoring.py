@@ -11,7 +11,7 @@ from pathlib import Path
 from unittest.mock import MagicMock
 
 from docs.docstrings import fenced, page, prose, table
-from grafana.panels import ALERTS
+from grafana.alerts import ALERTS
 from redbroker.app.hosting.metrics import AppMetrics
 from redbroker.metrics import Metrics
 
@@ -93,4 +93,4 @@ def alerts_page() -> str:
         runbook = f"[What to do](../guides/runbooks.md#{alert.name.lower()})"
         blocks += [f"## {alert.name}", f"{prose(summary)} {runbook}."]
         blocks += [f"Severity `{alert.severity}`, {when} this query has a result:", fenced(alert.query, "promql")]
-    return page("Alerts", "grafana/panels.py", "These are the rules for Prometheus in `grafana/alerts.yml`.", *blocks)
+    return page("Alerts", "grafana/alerts.py", "These are the rules for Prometheus in `grafana/alerts.yml`.", *blocks)

@@ -1,18 +1,15 @@
-"""Generate the dashboards and alert rules from panels.py: `python -m grafana`. A test fails if one is out of date."""
+"""Generate the dashboards and alert rules: `python -m grafana`. A test fails if one is out of date."""
 
 from __future__ import annotations
 
 import json
-import textwrap
 from pathlib import Path
 from typing import Any
 
-from grafana.panels import ALERTS, DASHBOARDS, Panel
+from grafana.panels import DASHBOARDS, Panel
+from grafana.rules import alert_files
 
 HERE = Path(__file__).parent
-RULE = HERE.parent / "deploy" / "kubernetes" / "options" / "monitoring" / "alerts.yaml"
-GENERATED = "# Generated from grafana/panels.py by `python -m grafana`.\n"
-RUNBOOK = "docs/guides/runbooks.md#"
 SOURCE = {"type": "prometheus", "uid": "${datasource}"}
 VARIABLES = {
     "topic": "redbroker_partition_end_offset",
@@ -99,28 +96,10 @@ def panel(each: Panel, number: int, place: dict[str, int]) -> dict[str, Any]:
     }
 
 
-def alerts() -> str:
-    """The rules for Prometheus. Their strings are JSON, which is valid YAML."""
-    lines = ["groups:", "  - name: redbroker", "    rules:"]
-    for each in ALERTS:
-        lines += [
-            f"      - alert: {each.name}",
-            f"        expr: {json.dumps(each.query)}",
-            f"        for: {each.lasting}",
-            f"        labels: {{severity: {each.severity}}}",
-            f"        annotations: {{summary: {json.dumps(each.summary)}, runbook: {RUNBOOK}{each.name.lower()}}}",
-        ]
-    return "\n".join(lines) + "\n"
-
-
 def files() -> dict[Path, str]:
     """The generated files and their text."""
     boards = {HERE / "dashboards" / f"{name}.json": json.dumps(dashboard(name), indent=1) + "\n" for name in DASHBOARDS}
-    head = "apiVersion: monitoring.coreos.com/v1\nkind: PrometheusRule\nmetadata: {name: redbroker}\nspec:\n"
-    return boards | {
-        HERE / "alerts.yml": GENERATED + alerts(),
-        RULE: GENERATED + head + textwrap.indent(alerts(), "  "),
-    }
+    return boards | alert_files()
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-# Generated from grafana/panels.py by `python -m grafana`.
+# Generated from grafana/alerts.py by `python -m grafana`.
 groups:
   - name: redbroker
     rules:

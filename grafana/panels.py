@@ -1,20 +1,18 @@
-"""All panels and alerts. `python -m grafana` generates the dashboards and alerts.yml from this file.
+"""All panels. `python -m grafana` generates the dashboards from this file.
 
 The dashboards `apps` and `streams` show services that use the SDK; they have a scrape job of their own. The others show
 the workers and Redis.
 
-`$topic`, `$group` and `$instance` are the dashboards' variables, and `{{topic}}` in a legend is a label. One worker
-reports each partition, group and Redis node (redbroker/broker/metrics/exporter.py), so `sum()` is correct. When a
-leader moves, a series can appear twice for a moment: `max by` selects one.
+`$topic`, `$group` and `$instance` are the dashboards' variables, and `{{topic}}` in a legend is a label.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
+from grafana.queries import COPIES_IN_SYNC, ELECTIONS, HEARTBEAT, JOB, MEMORY_LIMIT
+
 WINDOW = "[$__rate_interval]"
-JOB = 'job="redbroker"'
-APPS = 'job="redbroker-apps"'
 
 
 class Panel(NamedTuple):
@@ -24,23 +22,6 @@ class Panel(NamedTuple):
     unit: str
     queries: dict[str, str]
     stat: bool = False
-
-
-class Alert(NamedTuple):
-    """One alert rule. Its runbook is the section of the same name in docs/guides/runbooks.md.
-
-    - A failover or a restart is no reason for an alert. So `lasting` is longer than the time that the query covers,
-      unless one event is enough ("0m").
-    - A counter can begin above 0, because a process is new, or was scraped late: use `events`.
-    - If the cause gets worse, series end. The alert must remain then, or another one must begin.
-    - If one worker reports a series, use `kept`.
-    """
-
-    name: str
-    query: str
-    lasting: str
-    severity: str
-    summary: str
 
 
 def rate(metric: str, by: str = "", where: str = "") -> str:
@@ -55,30 +36,6 @@ def quantile(share: float, metric: str, by: str = "", where: str = "") -> str:
     return f"histogram_quantile({share}, sum by ({labels}) (rate({metric}_bucket{within}{WINDOW})))"
 
 
-def first(now: str, before: str, up: str = "up") -> str:
-    """The value with which a series has begun in the last ten minutes. `increase` misses it.
-
-    `now`: the series. `before`: the same until two minutes ago. If Prometheus has just started, or all of `up` has, no
-    series is new.
-    """
-    ran = f"(group(({up} offset 4m) == 1) or absent({up}))"
-    return f"max_over_time(({now} unless {before} and on () {ran})[10m:30s])"
-
-
-def events(counter: str, by: str) -> str:
-    """What a process has counted in the last ten minutes, if it is above 0."""
-    began = first(counter, f"last_over_time({counter}[1h] offset 2m)")
-    return f"sum by ({by}) (increase({counter}[10m])) > 0 or sum by ({by}) ({began}) > 0"
-
-
-def kept(series: str) -> str:
-    """What one worker reports, also if it was missing in the last two minutes.
-
-    When another worker begins to report it, it is missing for a moment. An alert would end, and wait again.
-    """
-    return f"last_over_time({series}[2m])"
-
-
 def audited(event: str) -> str:
     """The rate of one kind of event in the audit log, by worker."""
     return rate("redbroker_audit_events_total", "instance", f'event="{event}", {INSTANCE}')
@@ -89,23 +46,11 @@ GROUP = 'group=~"$group"'
 INSTANCE = 'instance=~"$instance"'
 QUEUE = f'queue=~"$group", {INSTANCE}'
 HANDLED = f"{TOPIC}, {GROUP}, {INSTANCE}"
-LOSSES = 'cause=~"lost_lock|lost_partition|lost_commit|truncation"'
-"""The causes of repeated work that no deployment or short outage has."""
 STREAMS = f'application=~"$application", {INSTANCE}'
 LAG = f"max by (group, topic, partition) (redbroker_group_lag_records{{{GROUP}}})"
-MEMORY_LIMIT = "((redbroker_redis_memory_max_bytes > 0) or redbroker_redis_memory_system_bytes)"
-COPY_IN_SYNC = "max by (shard, copy) (redbroker_quorum_copy_in_sync)"
-COPIES_IN_SYNC = f"sum by (shard) ({COPY_IN_SYNC})"
-ELECTIONS = (
-    "(max by (shard) (redbroker_quorum_elections_total)"
-    " - min by (shard) (min_over_time(redbroker_quorum_elections_total[1h])))"
-)
-"""Not `increase`, which estimates: it returns 3.1 for 3 elections."""
 WAITING_S = f"redbroker_share_waiting_seconds{{{GROUP}}}"
 LETTERS = 'redbroker_partition_end_offset{topic=~"$group[.]dlq|dlq[.].+"}'
 TIERED = f"max by (topic, partition) (redbroker_tier_bytes{{{TOPIC}}})"
-COPIES = f"count by (shard) ({COPY_IN_SYNC})"
-HEARTBEAT = "min by (voter) (redbroker_quorum_voter_heartbeat_seconds)"
 
 
 def jobs(state: str) -> str:
@@ -588,382 +533,3 @@ DASHBOARDS: dict[str, list[Panel]] = {
         ),
     ],
 }
-
-RUNNING = kept("redbroker_queue_running_seconds")
-WAITING = kept("redbroker_share_waiting_seconds")
-KEPT_LIMIT = f"(({kept('redbroker_redis_memory_max_bytes')} > 0) or {kept('redbroker_redis_memory_system_bytes')})"
-EVICTABLE = kept("redbroker_redis_memory_evictable_bytes")
-USED = kept("redbroker_redis_memory_used_bytes")
-KEPT_USED = f"(({USED} - {EVICTABLE}) or {USED})"
-NO_CACHE = " unless on (node) max_over_time(redbroker_redis_memory_evictable_bytes[10m]) > 0"
-FILES_OK = [f"redbroker_redis_{what}_ok" for what in ("aof", "aof_rewrite", "snapshot")]
-WORKERS_UP = f"count(up{{{JOB}}} == 1)"
-WORKERS_EXPECTED = "(max(redbroker_workers) + max(redbroker_workers_missing))"
-DEAD = 'redbroker_partition_end_offset{topic=~"dlq[.].+"}'
-DEAD_NOW = f"max by (topic, partition) ({DEAD})"
-"""Not `increase`, because after a change of the leader, another worker reports the partition."""
-DEAD_GROWN = f"{DEAD_NOW} - min by (topic, partition) (min_over_time({DEAD}[10m]))"
-DEAD_FIRST = first(DEAD_NOW, f"max by (topic, partition) (last_over_time({DEAD}[1h] offset 2m))", f"up{{{JOB}}}")
-CERTIFICATE = "redbroker_tls_certificate_expiry_timestamp_seconds"
-ENDS = (
-    f"({CERTIFICATE} or last_over_time({CERTIFICATE}[7d:1h])"
-    f" unless on (instance) (last_over_time(up{{{JOB}}}[7d:1h]) unless up{{{JOB}}} == 0))"
-)
-"""Prometheus cannot scrape a worker whose certificate has ended, but remembers the time. Not so for removed workers."""
-FIRST_END = "redbroker_workers_certificate_expiry_timestamp_seconds"
-
-ALERTS = [
-    Alert("WorkerDown", f"up{{{JOB}}} == 0", "1m", "critical", "Worker {{ $labels.instance }} cannot be scraped."),
-    Alert(
-        "WorkersMissing",
-        # Fewer than before, unless the others were stopped; or a worker was killed; or none is left.
-        f"({WORKERS_UP} < max_over_time({WORKERS_UP}[10m:15s]) unless {WORKERS_UP} >= {WORKERS_EXPECTED})"
-        f" or ({WORKERS_UP} and max(redbroker_workers_missing) > 0)"
-        f" or (0 * max_over_time({WORKERS_UP}[1d:5m]) unless {WORKERS_UP})",
-        "1m",
-        "warning",
-        "Only {{ $value }} workers are running, fewer than before.",
-    ),
-    Alert(
-        "RedisDown",
-        # RedisRejectsWrites has the reason if it loads its data, or is a replica.
-        "min by (node) (redbroker_redis_node_up) == 0"
-        " unless on (node) max by (node) (redbroker_redis_rejects_writes) == 1",
-        "1m",
-        "critical",
-        "Redis {{ $labels.node }} does not respond: its partitions cannot be read or written.",
-    ),
-    Alert(
-        "RedisRejectsWrites",
-        "max by (node, reason) (redbroker_redis_rejects_writes) == 1",
-        "1m",
-        "critical",
-        "Redis {{ $labels.node }} rejects all writes. The reason: {{ $labels.reason }}.",
-    ),
-    Alert(
-        "RedisRestartsOften",
-        "max by (node) (changes(redbroker_redis_restarts_total[15m])) > 2",
-        "0m",
-        "critical",
-        "Redis {{ $labels.node }} has restarted {{ $value }} times in 15 minutes: its disk or memory may be full.",
-    ),
-    Alert(
-        "RedisMemoryHigh",
-        f"max by (node) ({KEPT_USED} / {KEPT_LIMIT}) > 0.85",
-        "5m",
-        "critical",
-        "Redis {{ $labels.node }} has used {{ $value | humanizePercentage }} of its memory.",
-    ),
-    Alert(
-        "RedisMemoryFullSoon",
-        # Also for the last ten minutes alone: after a restart, Redis loads its data fast, and then stops to grow.
-        " and on (node) ".join(
-            f"max by (node) (predict_linear(redbroker_redis_memory_used_bytes[{minutes}m], 3600)) > "
-            f"on (node) max by (node) ({MEMORY_LIMIT})"
-            for minutes in (30, 10)
-        )
-        + NO_CACHE,
-        "15m",
-        "warning",
-        "Redis {{ $labels.node }} will be full within an hour.",
-    ),
-    Alert(
-        "RedisEvicts",
-        "increase(redbroker_redis_evicted_keys_total[5m]) > 0" + NO_CACHE,
-        "0m",
-        "critical",
-        "Redis {{ $labels.node }} evicts keys: records are lost.",
-    ),
-    Alert(
-        "RedisLostData",
-        "max(increase(redbroker_redis_losses_total[30m])) > 0"
-        " or max(increase(redbroker_client_redis_losses_total[30m])) > 0",
-        "0m",
-        "critical",
-        "Redis was emptied: all topics, groups and users are lost.",
-    ),
-    Alert(
-        "RedisCannotPersist",
-        " or ".join(f"min by (node) ({kept(each)}) == 0" for each in FILES_OK)
-        # A rewrite needs space for a second file.
-        + " or min by (node) (redbroker_redis_disk_free_bytes) < max by (node) (redbroker_redis_memory_used_bytes)",
-        "1m",
-        "critical",
-        "Redis {{ $labels.node }} cannot write its files: its disk is full, or soon will be.",
-    ),
-    Alert(
-        "ReplicaMissing",
-        f"max by (node) (redbroker_redis_replicas_counted) > max by (node) ({kept('redbroker_redis_replicas')})",
-        "5m",
-        "warning",
-        "Redis {{ $labels.node }} has fewer replicas than acks=all requires.",
-    ),
-    Alert(
-        "CopyMissing",
-        f"{COPY_IN_SYNC} == 0",
-        "5m",
-        "warning",
-        "Copy {{ $labels.copy }} of shard {{ $labels.shard }} is not in sync.",
-    ),
-    Alert(
-        "NoSpareCopy",
-        f"{COPIES_IN_SYNC} <= on () group_left () max(redbroker_quorum_copies_min) and on (shard) {COPY_IN_SYNC} == 0",
-        "5m",
-        "critical",
-        "Shard {{ $labels.shard }} has only {{ $value }} copies in sync: after another failure, acks=all stops.",
-    ),
-    Alert(
-        "NoLeadingVoter",
-        "max(redbroker_quorum_leader) < 0",
-        "1m",
-        "critical",
-        "The voters have no leader. If a master fails, no other copy replaces it.",
-    ),
-    Alert(
-        "VoterMissing",
-        "max by (voter, address) (redbroker_quorum_voter_up) == 0",
-        "5m",
-        "warning",
-        "Voter {{ $labels.voter }} at {{ $labels.address }} does not respond, or has lost its data.",
-    ),
-    Alert(
-        "VoterBehind",
-        f"{HEARTBEAT} > 10 and on () max(redbroker_quorum_leader) >= 0",
-        "5m",
-        "warning",
-        "Voter {{ $labels.voter }} runs, but does not accept the changes of the leading voter.",
-    ),
-    Alert(
-        "MastersChangeOften",
-        # An upgrade restarts each copy once.
-        f"{ELECTIONS} > 3 unless on (shard) {ELECTIONS} <= on (shard) {COPIES}",
-        "0m",
-        "warning",
-        "Shard {{ $labels.shard }} had {{ $value | humanize }} elections of a master within an hour.",
-    ),
-    Alert(
-        "ReplicasTooSlow",
-        "sum(rate(redbroker_replication_waits_short_total[3m])) > 0",
-        "5m",
-        "warning",
-        "Records with acks=all fail: the Redis replicas are too slow.",
-    ),
-    Alert(
-        "RequestErrors",
-        'sum(rate(redbroker_requests_total{error!~"NONE|REBALANCE_IN_PROGRESS|MEMBER_ID_REQUIRED"}[3m]))'
-        " / sum(rate(redbroker_requests_total[3m])) > 0.01",
-        "10m",
-        "warning",
-        "{{ $value | humanizePercentage }} of all requests fail.",
-    ),
-    Alert(
-        "ProduceSlow",
-        'histogram_quantile(0.95, sum by (le) (rate(redbroker_request_seconds_bucket{api="Produce"}[3m]))) > 0.1',
-        "5m",
-        "warning",
-        "The 95th percentile of Produce requests is {{ $value | humanizeDuration }}.",
-    ),
-    Alert(
-        "GroupLagsBehind",
-        f"max by (group, topic) ({kept('redbroker_group_lag_seconds')} unless {WAITING}) > 300",
-        "10m",
-        "warning",
-        "Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in topic {{ $labels.topic }}.",
-    ),
-    Alert(
-        "GroupStandsStill",
-        f"sum by (group) ({kept('redbroker_group_lag_records')}) > 0 and"
-        " sum by (group) (changes(redbroker_group_committed_offset[10m])) == 0"
-        f" unless on (group) {WAITING}",
-        "10m",
-        "warning",
-        "Group {{ $labels.group }} has lag, but has committed nothing for ten minutes.",
-    ),
-    Alert(
-        "QueueFallsBehind",
-        f"max by (group) ({WAITING}) > 300",
-        "10m",
-        "warning",
-        "Jobs of queue {{ $labels.group }} wait for {{ $value | humanizeDuration }}.",
-    ),
-    Alert(
-        "JobRunsTooLong",
-        f"max by (group) ({RUNNING}) > 1800",
-        "3m",
-        "warning",
-        "A job of queue {{ $labels.group }} runs for {{ $value | humanizeDuration }}.",
-    ),
-    Alert(
-        "DeadLettersArrive",
-        f"sum by (topic) ({DEAD_GROWN}) > 0 or sum by (topic) ({DEAD_FIRST}) > 0",
-        "0m",
-        "warning",
-        "Members of a share group could not handle records, which are now in topic {{ $labels.topic }}.",
-    ),
-    Alert(
-        "TransactionOpenTooLong",
-        "max(redbroker_transaction_open_seconds) > 300",
-        "1m",
-        "warning",
-        "A transaction is open for {{ $value | humanizeDuration }}: consumers with read_committed wait for it.",
-    ),
-    Alert(
-        "GroupRebalancesOften",
-        f"sum by (group) (increase(redbroker_group_rebalances_total[10m])) > 10 unless on (group) {WAITING}",
-        "20m",
-        "warning",
-        "Group {{ $labels.group }} has rebalanced {{ $value | humanize }} times in ten minutes.",
-    ),
-    Alert(
-        "CompactionFails",
-        "increase(redbroker_janitor_compactions_failed_total[10m]) > 0",
-        "20m",
-        "warning",
-        "Worker {{ $labels.instance }} cannot compact a partition. Its log shows the reason.",
-    ),
-    Alert(
-        "TierBehind",
-        f"max by (topic) ({kept('redbroker_tier_lag_seconds')}) > 300",
-        "10m",
-        "warning",
-        "Topic {{ $labels.topic }} is copied to the bucket {{ $value | humanizeDuration }} too late.",
-    ),
-    Alert(
-        "TierNotOwned",
-        "redbroker_tier_owner == 0 unless redbroker_tier_pauses == 1",
-        "1m",
-        "critical",
-        "Worker {{ $labels.instance }} copies nothing: another cluster uses the bucket, or it is empty.",
-    ),
-    Alert(
-        "TierErrors",
-        'sum by (instance, what) (increase(redbroker_tier_errors_total{what!="check"}[7m])) > 0'
-        ' or sum by (instance, what) (increase(redbroker_tier_errors_total{what="check"}[1d])) > 0',
-        "10m",
-        "warning",
-        "Worker {{ $labels.instance }} has had errors with the bucket for ten minutes ({{ $labels.what }}).",
-    ),
-    Alert(
-        "EventLoopSlow",
-        "histogram_quantile(0.99, sum by (le, instance) (rate(redbroker_event_loop_delay_seconds_bucket[3m]))) > 0.25",
-        "5m",
-        "warning",
-        "Worker {{ $labels.instance }} is overloaded: its event loop is late.",
-    ),
-    Alert(
-        "ClientsRefused",
-        events("redbroker_connections_refused_total", "instance"),
-        "0m",
-        "warning",
-        "Worker {{ $labels.instance }} rejects new clients. Its log names the limit.",
-    ),
-    Alert(
-        "LoginsFail",
-        'sum by (instance) (increase(redbroker_audit_events_total{event="login_failed"}[10m])) > 20',
-        "0m",
-        "warning",
-        "{{ $value | humanize }} logins have failed at worker {{ $labels.instance }} in ten minutes.",
-    ),
-    Alert(
-        "RequestsDenied",
-        'sum by (instance) (increase(redbroker_audit_events_total{event="denied"}[7m])) > 0',
-        "10m",
-        "warning",
-        "Worker {{ $labels.instance }} denies requests of a client again and again.",
-    ),
-    Alert(
-        "CertificateExpires",
-        # The first one of all workers is reported by each of them. Prometheus may not know it from the worker itself.
-        f"({ENDS} or min by (worker) ({FIRST_END}) unless on () min({ENDS}) <= min({FIRST_END}) + 1)"
-        " - time() < 14 * 86400",
-        "1h",
-        "critical",
-        "The certificate of worker {{ $labels.instance }}{{ $labels.worker }}"
-        " {{ if lt $value 0.0 }}has expired{{ else }}expires in {{ $value | humanizeDuration }}{{ end }}.",
-    ),
-    Alert(
-        "MetricsStale",
-        "redbroker_observation_age_seconds > 60",
-        "5m",
-        "warning",
-        "Worker {{ $labels.instance }} has not updated its Redis metrics for a minute.",
-    ),
-    Alert(
-        "AppDown",
-        f"(up{{{APPS}}} == 0) or (redbroker_client_up == 0)",
-        "1m",
-        "critical",
-        "App {{ $labels.instance }} cannot be scraped, has stopped, or its event loop is blocked.",
-    ),
-    Alert(
-        "AppUnhealthy",
-        "redbroker_client_healthy == 0",
-        "1m",
-        "critical",
-        "App {{ $labels.instance }} has stopped with an error, or a handler is stuck.",
-    ),
-    Alert(
-        "AppStalls",
-        "max by (instance) (redbroker_client_stalled_seconds) > 60"
-        " or max by (instance) (redbroker_client_send_stalled_seconds) > 60"
-        " or max by (instance) (redbroker_client_storage_wait_seconds) > 60"
-        " or max by (instance) (redbroker_client_outage_seconds) > 60"
-        " or max by (instance) (redbroker_streams_stalled_seconds) > 60",
-        "1m",
-        "critical",
-        "App {{ $labels.instance }} has made no progress in one of its steps for {{ $value | humanizeDuration }}.",
-    ),
-    Alert(
-        "AppRepeatsWork",
-        events(f"redbroker_client_reruns_total{{{LOSSES}}}", "instance, cause")
-        + " or "
-        + events(f"redbroker_streams_reruns_total{{{LOSSES}}}", "instance, cause"),
-        "0m",
-        "warning",
-        "App {{ $labels.instance }} may have run work twice: {{ $labels.cause }}.",
-    ),
-    Alert(
-        "AppLagsBehind",
-        "max by (group, topic) (redbroker_client_lag_seconds) > 300",
-        "10m",
-        "warning",
-        "Apps of group {{ $labels.group }} are {{ $value | humanizeDuration }} behind in topic {{ $labels.topic }}.",
-    ),
-    Alert(
-        "StreamsLagBehind",
-        "max by (application) (redbroker_streams_lag_seconds) > 300",
-        "10m",
-        "warning",
-        "Stream application {{ $labels.application }} is {{ $value | humanizeDuration }} behind.",
-    ),
-    Alert(
-        "AppBuriesRecords",
-        events("redbroker_client_records_dead_total", "group, topic"),
-        "0m",
-        "warning",
-        "Group {{ $labels.group }} has sent records of {{ $labels.topic }} to a dead-letter topic.",
-    ),
-    Alert(
-        "AppSkipsRecords",
-        events("redbroker_client_records_skipped_total", "group, topic"),
-        "0m",
-        "warning",
-        "Group {{ $labels.group }} skips records of {{ $labels.topic }} that it cannot decode.",
-    ),
-    Alert(
-        "AppRetriesOften",
-        "sum by (group, topic) (rate(redbroker_client_records_retried_total[7m]))"
-        " / (sum by (group, topic) (rate(redbroker_client_records_retried_total[7m]))"
-        " + sum by (group, topic) (rate(redbroker_client_records_handled_total[7m]))) > 0.1",
-        "10m",
-        "warning",
-        "{{ $value | humanizePercentage }} of handler calls of {{ $labels.group }} for {{ $labels.topic }} fail.",
-    ),
-    Alert(
-        "AppCannotSend",
-        events("redbroker_client_records_failed_total", "instance, topic"),
-        "0m",
-        "critical",
-        "App {{ $labels.instance }} could not send records to topic {{ $labels.topic }}.",
-    ),
-]

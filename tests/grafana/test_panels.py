@@ -15,7 +15,8 @@ import pytest
 from examples.load import Load
 from examples.processes import Process, stop_all
 from grafana.__main__ import files
-from grafana.panels import ALERTS, DASHBOARDS
+from grafana.alerts import ALERTS
+from grafana.panels import DASHBOARDS
 from grafana.prometheus import Prometheus, filled
 from tests.support.app_load import AppLoad
 from tests.support.certificates import Authority

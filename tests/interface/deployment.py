@@ -15,7 +15,8 @@ from typing import Any
 import yaml
 
 from grafana.__main__ import dashboard
-from grafana.panels import ALERTS, DASHBOARDS
+from grafana.alerts import ALERTS
+from grafana.panels import DASHBOARDS
 
 ROOT = Path(__file__).parents[2]
 

@@ -1,4 +1,4 @@
-# Generated from grafana/panels.py by `python -m grafana`.
+# Generated from grafana/alerts.py by `python -m grafana`.
 apiVersion: monitoring.coreos.com/v1
 kind: PrometheusRule
 metadata: {name: redbroker}
