@@ -217,6 +217,8 @@ Cluster: rb:{meta}:…
     reads          channel  requests of processes that need records from the bucket, see engine/tier/relay.py
     demands        hash     node id -> "<time, ms> <JSON: what the worker needs of each quota>", while quotas are in use
     demand_totals  hash     quota -> the totals of `demands`, if many workers have some; see exchange_demands.lua
+    activity_<PART>, activity_<PART>_times
+                            as in a group: the reports of processes, see groups/service_reports.py; they expire
     outbox_marks   hash     which rows of an outbox are meant for this storage, see app/outbox/embedded_marks.py
     own_rules      hash     process -> "<end, ms> <JSON {process, rules}>", see metadata/own_rules.py
     mirrors        hash     topic name -> a time that changes while `redbroker mirror` runs, see metadata/mirrors.py
@@ -584,6 +586,11 @@ class MetaKeys:
         self.absent = f"{stem}absent".encode()
         self.outbox_marks = f"{stem}outbox_marks".encode()
         self.own_rules = f"{stem}own_rules".encode()
+
+    def activity(self, part: str) -> tuple[bytes, bytes]:
+        """Return the keys of a part of the cluster's activity: the hash with its entries, and their times."""
+        stem = self.topics.removesuffix(b"topics")
+        return stem + f"activity_{part}".encode(), stem + f"activity_{part}_times".encode()
 
 
 class SecurityKeys:

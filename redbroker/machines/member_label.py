@@ -28,10 +28,10 @@ class MemberLabel(NamedTuple):
 
 def build_label(service: str, host: str, pid: int, handler: str) -> MemberLabel:
     """Return a label that can be sent and stored. Long names are shortened: a name is no reason to reject a member."""
-    return MemberLabel(_shorten(service), _shorten(host), pid, _shorten(handler))
+    return MemberLabel(shorten_name(service), shorten_name(host), pid, shorten_name(handler))
 
 
-def _shorten(name: str) -> str:
+def shorten_name(name: str) -> str:
     """Return the name within `NAME_CHARACTERS_MAX`, with `?` for what UTF-8 cannot encode."""
     if len(name) > NAME_CHARACTERS_MAX:
         name = name[: NAME_CHARACTERS_MAX - 1] + "…"

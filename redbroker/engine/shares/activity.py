@@ -1,6 +1,6 @@
-"""What the processes of a queue or a group report to operators: `engine.activity`.
+"""What processes report to operators, about a queue, a group or themselves: `engine.activity`.
 
-`redbroker/jobs/activity.py` and `redbroker/engine/groups/outage_reports.py` read it.
+`redbroker/jobs/activity.py`, and `outage_reports.py` and `service_reports.py` in `redbroker/engine/groups/` read it.
 
 No job depends on it. So it has limits, expires, is not stored while Redis is too full, and a failover may lose it.
 """
@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.types import split_into_chunks
-from redbroker.engine.keys import GroupKeys
+from redbroker.engine.keys import GroupKeys, MetaKeys
 from redbroker.engine.loads import count_reply
 from redbroker.engine.scripts import script
 
@@ -37,7 +37,17 @@ LIMITS: Mapping[StoredPart, tuple[int, int]] = {
     "emptied": (30 * 86_400_000, 5_000),
 }
 """For each part: for how many ms it keeps a report, and how many reports it keeps."""
-AT_ONCE: Mapping[StoredPart, int] = {
+ClusterPart = Literal["processes", "services"]
+"""What belongs to no group."""
+CLUSTER_LIMITS: Mapping[ClusterPart, tuple[int, int]] = {
+    "processes": (600_000, 2_000),
+    "services": (7 * 86_400_000, 1_000),
+}
+SMALL_BYTES = 2_048
+"""Reports of the cluster up to this size are stored even while records are rejected: then operators need them most."""
+AT_ONCE: Mapping[StoredPart | ClusterPart, int] = {
+    "processes": 100,
+    "services": 100,
     "functions": 10,
     "running": 100,
     "errors": 1_000,
@@ -71,29 +81,55 @@ class Activity:
         """
         keys = GroupKeys(self._prefix, queue)
         if any(reports.values()):
-            rejection = self._pressure.get_rejection(keys.head)
-            if rejection:
-                raise rejection
-        args: list[int | str | bytes] = [*LIMITS[part]]  # for how many ms, and how many reports are kept
+            self._require_memory(keys.head)
         needs_group = part != "emptied"  # a queue can be emptied before its first process has started
-        args.append(int(needs_group))
+        await self._store((keys.head, *keys.activity(part)), LIMITS[part], reports, needs_group=needs_group)
+
+    async def store_cluster_reports(self, part: ClusterPart, reports: Mapping[str, bytes]) -> None:
+        """Store reports that belong to no group by name, and delete those whose value is empty.
+
+        While Redis is too full, this raises a KafkaError if a report is larger than `SMALL_BYTES`.
+        """
+        keys = MetaKeys(self._prefix)
+        if any(len(report) > SMALL_BYTES for report in reports.values()):
+            self._require_memory(keys.cluster)
+        await self._store((keys.cluster, *keys.activity(part)), CLUSTER_LIMITS[part], reports, needs_group=False)
+
+    def _require_memory(self, key: bytes) -> None:
+        rejection = self._pressure.get_rejection(key)
+        if rejection:
+            raise rejection
+
+    async def _store(
+        self, keys: Sequence[bytes], limits: tuple[int, int], reports: Mapping[str, bytes], *, needs_group: bool
+    ) -> None:
+        args: list[int | str | bytes] = [*limits, int(needs_group)]
         for name, report in reports.items():
             args += (name, report)
-        await self._storage.run(script("store_activity"), (keys.head, *keys.activity(part)), args)
+        await self._storage.run(script("store_activity"), keys, args)
 
     async def read(self, queue: str, part: StoredPart, names: Sequence[str] | None = None) -> dict[str, Report]:
         """Return the reports with these names, or all reports with the newest first.
 
         Reading stops with a warning after about `READ_BYTES_MAX` bytes, and the remaining reports are left out.
         """
-        reports_key, times_key = GroupKeys(self._prefix, queue).activity(part)
+        return await self._read(f"Queue {queue!r}", GroupKeys(self._prefix, queue).activity(part), part, names)
+
+    async def read_cluster_reports(self, part: ClusterPart) -> dict[str, Report]:
+        """Return the reports that belong to no group, the newest first, up to about `READ_BYTES_MAX` bytes."""
+        return await self._read("The cluster", MetaKeys(self._prefix).activity(part), part, names=None)
+
+    async def _read(
+        self, subject: str, keys: Sequence[bytes], part: StoredPart | ClusterPart, names: Sequence[str] | None
+    ) -> dict[str, Report]:
+        reports_key, times_key = keys
         if names is None:
             oldest_first = await self._storage.call(reports_key, "ZRANGE", times_key, 0, -1)
             names = [name.decode() for name in reversed(oldest_first)]
         values: list[bytes | None] = []
         for chunk in split_into_chunks(names, AT_ONCE[part]):
             if sum(len(value or b"") for value in values) > READ_BYTES_MAX:
-                log.warning("Queue %r: only %d of %d reports on %s are read", queue, len(values), len(names), part)
+                log.warning("%s: only %d of %d reports on %s are read", subject, len(values), len(names), part)
                 break
             values += count_reply(await self._storage.call(reports_key, "HMGET", reports_key, *chunk))
         reports = {}
@@ -105,6 +141,12 @@ class Activity:
 
     async def now_ms(self, queue: str) -> int:
         """Return the time of the Redis server that has the reports of a queue."""
-        key = GroupKeys(self._prefix, queue).head
+        return await self._load_time_ms(GroupKeys(self._prefix, queue).head)
+
+    async def cluster_now_ms(self) -> int:
+        """Return the time of the Redis server that has the reports that belong to no group."""
+        return await self._load_time_ms(MetaKeys(self._prefix).cluster)
+
+    async def _load_time_ms(self, key: bytes) -> int:
         seconds, microseconds = map(int, await self._storage.call(key, "TIME"))
         return seconds * 1000 + microseconds // 1000

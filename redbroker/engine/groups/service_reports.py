@@ -1,0 +1,159 @@
+"""What each process writes and reads, for the map of services: two parts of `engine.activity`.
+
+    processes   the report of each process, for some minutes after its last one
+    services    the last report of each service that has groups or an outbox, for a week. It says whose work waits
+
+A process of the SDK reports about itself, and a worker about its Kafka clients (`service_reporter.py`).
+"""
+
+from __future__ import annotations
+
+import math
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+import orjson
+
+from redbroker.machines.member_label import shorten_name
+
+if TYPE_CHECKING:
+    from redbroker.engine.shares.activity import Activity, ClusterPart
+
+REFRESH_S = 15.0
+"""A process that has nothing new to report repeats its report at this interval."""
+FRESH_MS = 45_000
+"""A process runs if its report is at most this old. That is as long as the session of a member."""
+FLOWS_MAX = 200
+"""The topics that a report has of each direction: those with the highest rates."""
+REPORT_BYTES_MAX = 16_384
+NUMBER_MAX = 1e15
+OUTBOX_STUCK_S = 5.0
+"""A relay that works has sent each row within this time."""
+
+
+class Flow(NamedTuple):
+    """The records that a process writes to a topic, or with a `group`, reads from it."""
+
+    topic: str
+    group: str = ""
+    dead_letter_topic: str = ""
+
+
+class OutboxState(NamedTuple):
+    """The rows of an outbox that are not sent. `failed` ones are among the `waiting` ones."""
+
+    waiting: int
+    failed: int
+    oldest_s: float
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether it has rows that do not simply pass through."""
+        return self.failed > 0 or self.oldest_s >= OUTBOX_STUCK_S
+
+
+class ServiceReport(NamedTuple):
+    """What a process says about itself, or a worker about a client. Nobody checks that the name is true.
+
+    process   `host:pid` as in the labels of members; empty for a Kafka client
+    rates     records per second
+    """
+
+    service: str
+    kind: Literal["sdk", "kafka"]
+    process: str
+    rates: dict[Flow, float]
+    outbox: OutboxState | None = None
+    has_stopped: bool = False
+
+    @property
+    def can_leave_work(self) -> bool:
+        """Whether work can wait for this process when it has stopped."""
+        return self.outbox is not None or any(flow.group for flow in self.rates)
+
+
+class SeenReport(NamedTuple):
+    """A report, and when Redis has stored it."""
+
+    time_ms: int
+    report: ServiceReport
+
+
+def encode_report(report: ServiceReport) -> bytes:
+    """Return a report as JSON within `REPORT_BYTES_MAX`. Of too many topics, the quietest ones are left out."""
+    busiest_first = sorted(report.rates.items(), key=lambda item: (-item[1], item[0]))
+    writes = [(flow.topic, rate) for flow, rate in busiest_first if not flow.group]
+    reads = [(flow.topic, rate, flow.group, flow.dead_letter_topic) for flow, rate in busiest_first if flow.group]
+    count = FLOWS_MAX
+    while True:
+        value = {
+            "service": shorten_name(report.service),
+            "kind": report.kind,
+            "process": shorten_name(report.process),
+            "writes": writes[:count],
+            "reads": reads[:count],
+            "outbox": report.outbox and tuple(report.outbox),
+            "stopped": report.has_stopped,
+        }
+        text = orjson.dumps(value)
+        if len(text) <= REPORT_BYTES_MAX or count == 0:
+            return text
+        count = count * 3 // 4
+
+
+def decode_report(text: bytes) -> ServiceReport | None:
+    """Return a report, or None if it is malformed. A later version may add keys, and items to each list."""
+    try:
+        value = orjson.loads(text)
+    except orjson.JSONDecodeError:
+        return None
+    match value:
+        case {
+            "service": str(service),
+            "kind": "sdk" | "kafka" as kind,
+            "process": str(process),
+            "writes": list(writes),
+            "reads": list(reads),
+        } if service:
+            return ServiceReport(
+                service=shorten_name(service),
+                kind=kind,
+                process=shorten_name(process),
+                rates=_decode_rates(writes, reads),
+                outbox=_decode_outbox(value.get("outbox")),
+                has_stopped=value.get("stopped") is True,
+            )
+    return None
+
+
+def _decode_rates(writes: list[Any], reads: list[Any]) -> dict[Flow, float]:
+    rates = {}
+    for row in writes[:FLOWS_MAX]:
+        match row:
+            case [str(topic), rate, *_] if _is_amount(rate):
+                rates[Flow(topic)] = float(rate)
+    for row in reads[:FLOWS_MAX]:
+        match row:
+            case [str(topic), rate, str(group), str(dead_letter_topic), *_] if group and _is_amount(rate):
+                rates[Flow(topic, group, dead_letter_topic)] = float(rate)
+    return rates
+
+
+def _decode_outbox(row: Any) -> OutboxState | None:
+    match row:
+        case [waiting, failed, oldest_s, *_] if all(map(_is_amount, (waiting, failed, oldest_s))):
+            return OutboxState(int(waiting), int(failed), float(oldest_s))
+    return None
+
+
+def _is_amount(value: object) -> bool:
+    return isinstance(value, int | float) and math.isfinite(value) and 0 <= value <= NUMBER_MAX
+
+
+async def load_reports(activity: Activity, part: ClusterPart) -> list[SeenReport]:
+    """Load the reports of a part, the newest first. Raises KafkaError."""
+    seen_reports = []
+    for stored in (await activity.read_cluster_reports(part)).values():
+        report = decode_report(stored.text)
+        if report is not None:
+            seen_reports.append(SeenReport(stored.time_ms, report))
+    return seen_reports
