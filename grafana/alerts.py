@@ -1,10 +1,21 @@
-"""All alerts. `python -m grafana` generates alerts.yml from this file."""
+"""All alerts, and which of them cause others. `python -m grafana` generates alerts.yml and alertmanager.yml."""
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
 from grafana.queries import APPS, COPIES_IN_SYNC, COPY_IN_SYNC, ELECTIONS, HEARTBEAT, JOB, MEMORY_LIMIT
+
+
+class Cause(NamedTuple):
+    """An alert that explains another one. While it fires, Alertmanager sends no notification of the other.
+
+    Both must have equal values of the labels in `same`. `only` is a matcher that the other alert must fit.
+    """
+
+    alert: str
+    same: tuple[str, ...] = ()
+    only: str = ""
 
 
 class Alert(NamedTuple):
@@ -15,6 +26,9 @@ class Alert(NamedTuple):
     - A counter can begin above 0, because a process is new, or was scraped late: use `events`.
     - If the cause gets worse, series end. The alert must remain then, or another one must begin.
     - If one worker reports a series, use `kept`.
+    - Each of the `causes` must fire before this alert, or at the same time.
+
+    An alert that `is_urgent` is evaluated more often, and sent sooner: a person knows within a minute.
     """
 
     name: str
@@ -22,6 +36,8 @@ class Alert(NamedTuple):
     lasting: str
     severity: str
     summary: str
+    causes: tuple[Cause, ...] = ()
+    is_urgent: bool = False
 
 
 def first(now: str, before: str, up: str = "up") -> str:
@@ -48,6 +64,58 @@ def kept(series: str) -> str:
     return f"last_over_time({series}[2m])"
 
 
+def has_fired(alerts: str) -> str:
+    """The alerts with these names that have fired in the last ten minutes."""
+    return f'last_over_time(ALERTS{{alertname=~"{alerts}", alertstate="firing"}}[10m])'
+
+
+def has_stopped(counter: str, by: str) -> str:
+    """The series of a counter that have not grown for two minutes.
+
+    An alert for `events` lasts ten minutes. It would outlast its cause, and be sent when all is well again. So it ends
+    early if its cause `has_fired`, and its counter has stopped.
+    """
+    return f"sum by ({by}) (increase({counter}[2m])) == 0"
+
+
+def repeated_work(counter: str) -> str:
+    """The events after which work may have run twice."""
+    by = "instance, cause"
+    losses = events(f"{counter}{{{LOSSES}}}", by)
+    past_timeouts = has_stopped(f"{counter}{{{TIMEOUTS}}}", by)
+    return f"({losses}) unless ({past_timeouts} and on () {REDIS_HAS_FAILED})"
+
+
+def with_group(streams: str) -> str:
+    """Series of a stream application, with its name also in the label `group`."""
+    return f'label_replace({streams}, "group", "$1", "application", "(.+)")'
+
+
+def stalled(waits_for: str, *seconds: str) -> str:
+    """The longest of these stalls in each process and group, if it is over a minute, with the label `waits_for`."""
+    stalls = " or ".join(f"{series} > 60" for series in seconds)
+    longest = f"max by (instance, group, application) ({stalls})"
+    return f'label_replace({longest}, "waits_for", "{waits_for}", "", "")'
+
+
+def stalled_steps(steps: str) -> tuple[str, str]:
+    """For how long these steps of subscriptions and queues, and those of streams, are stalled."""
+    return (
+        f'redbroker_client_stalled_seconds{{step=~"{steps}"}}',
+        with_group(f'redbroker_streams_stalled_seconds{{step=~"{steps}"}}'),
+    )
+
+
+def redis_fails(only: str = "") -> tuple[Cause, ...]:
+    """The causes of an alert that fires if nothing can be stored."""
+    return Cause("RedisDown", only=only), Cause("RedisRejectsWrites", only=only)
+
+
+SAME_NODE = ("node",)
+SAME_PROCESS = ("instance",)
+SAME_GROUP = ("group",)
+GROUP_CANNOT_WORK = (*redis_fails(), Cause("AppDown", SAME_GROUP), Cause("AppStalls", SAME_GROUP))
+TIMEOUTS = 'cause=~"lost_lock|lost_partition"'
 LOSSES = 'cause=~"lost_lock|lost_partition|lost_commit|truncation"'
 """The causes of repeated work that no deployment or short outage has."""
 COPIES = f"count by (shard) ({COPY_IN_SYNC})"
@@ -73,6 +141,19 @@ ENDS = (
 )
 """Prometheus cannot scrape a worker whose certificate has ended, but remembers the time. Not so for removed workers."""
 FIRST_END = "redbroker_workers_certificate_expiry_timestamp_seconds"
+UNSENT = "redbroker_client_records_failed_total"
+UNSENT_BEFORE = has_stopped(UNSENT, "instance, topic")
+REDIS_HAS_FAILED = has_fired("RedisDown|RedisRejectsWrites")
+APP_IS_DOWN = f"((up{{{APPS}}} == 0) or (redbroker_client_up == 0))"
+GROUPS_OF_APP = (
+    "group by (instance, group) (last_over_time(redbroker_client_partitions[10m])"
+    f" or {with_group('last_over_time(redbroker_streams_tasks[10m])')}"
+    ' or ALERTS{alertname="AppDown", group!=""})'
+)
+"""A process that is down reports no groups. After ten minutes, only its alert remembers them."""
+OUTBOX_AGE = "redbroker_client_outbox_oldest_seconds"
+OUTBOX_OUTAGE_S = "61 * (max_over_time(redbroker_client_outbox_up[1m]) == bool 0)"
+"""Over a minute, if an outbox could not use its database for so long. No metric has the exact time."""
 
 ALERTS = [
     Alert("WorkerDown", f"up{{{JOB}}} == 0", "1m", "critical", "Worker {{ $labels.instance }} cannot be scraped."),
@@ -85,22 +166,28 @@ ALERTS = [
         "1m",
         "warning",
         "Only {{ $value }} workers are running, fewer than before.",
+        causes=(Cause("WorkerDown"), *redis_fails()),
     ),
     Alert(
         "RedisDown",
         # RedisRejectsWrites has the reason if it loads its data, or is a replica.
         "min by (node) (redbroker_redis_node_up) == 0"
         " unless on (node) max by (node) (redbroker_redis_rejects_writes) == 1",
-        "1m",
+        "30s",
         "critical",
         "Redis {{ $labels.node }} does not respond: its partitions cannot be read or written.",
+        is_urgent=True,
     ),
     Alert(
         "RedisRejectsWrites",
-        "max by (node, reason) (redbroker_redis_rejects_writes) == 1",
-        "1m",
+        # Retention frees some memory now and then, so a full Redis accepts records for moments.
+        "max by (node, reason) (redbroker_redis_rejects_writes) == 1"
+        ' or max by (node, reason) (max_over_time(redbroker_redis_rejects_writes{reason="memory"}[15s])) == 1',
+        "30s",
         "critical",
-        "Redis {{ $labels.node }} rejects all writes. The reason: {{ $labels.reason }}.",
+        "Redis {{ $labels.node }} rejects writes. The reason: {{ $labels.reason }}.",
+        causes=(Cause("RedisDown", only='reason=~"cluster|loading|replica"'),),
+        is_urgent=True,
     ),
     Alert(
         "RedisRestartsOften",
@@ -115,6 +202,7 @@ ALERTS = [
         "5m",
         "critical",
         "Redis {{ $labels.node }} has used {{ $value | humanizePercentage }} of its memory.",
+        causes=(Cause("RedisRejectsWrites", SAME_NODE), Cause("RedisDown", SAME_NODE)),
     ),
     Alert(
         "RedisMemoryFullSoon",
@@ -128,6 +216,7 @@ ALERTS = [
         "15m",
         "warning",
         "Redis {{ $labels.node }} will be full within an hour.",
+        causes=(Cause("RedisRejectsWrites", SAME_NODE), Cause("RedisMemoryHigh", SAME_NODE)),
     ),
     Alert(
         "RedisEvicts",
@@ -152,6 +241,7 @@ ALERTS = [
         "1m",
         "critical",
         "Redis {{ $labels.node }} cannot write its files: its disk is full, or soon will be.",
+        causes=(Cause("RedisRejectsWrites", SAME_NODE),),
     ),
     Alert(
         "ReplicaMissing",
@@ -159,6 +249,7 @@ ALERTS = [
         "5m",
         "warning",
         "Redis {{ $labels.node }} has fewer replicas than acks=all requires.",
+        causes=(Cause("RedisDown", SAME_NODE),),
     ),
     Alert(
         "CopyMissing",
@@ -166,6 +257,7 @@ ALERTS = [
         "5m",
         "warning",
         "Copy {{ $labels.copy }} of shard {{ $labels.shard }} is not in sync.",
+        causes=(Cause("RedisDown"), Cause("NoSpareCopy", ("shard",))),
     ),
     Alert(
         "NoSpareCopy",
@@ -173,6 +265,7 @@ ALERTS = [
         "5m",
         "critical",
         "Shard {{ $labels.shard }} has only {{ $value }} copies in sync: after another failure, acks=all stops.",
+        causes=(Cause("RedisDown"),),
     ),
     Alert(
         "NoLeadingVoter",
@@ -187,6 +280,7 @@ ALERTS = [
         "5m",
         "warning",
         "Voter {{ $labels.voter }} at {{ $labels.address }} does not respond, or has lost its data.",
+        causes=(Cause("NoLeadingVoter"),),
     ),
     Alert(
         "VoterBehind",
@@ -209,6 +303,7 @@ ALERTS = [
         "5m",
         "warning",
         "Records with acks=all fail: the Redis replicas are too slow.",
+        causes=(Cause("RedisDown"), Cause("ReplicaMissing")),
     ),
     Alert(
         "RequestErrors",
@@ -217,6 +312,7 @@ ALERTS = [
         "10m",
         "warning",
         "{{ $value | humanizePercentage }} of all requests fail.",
+        causes=(*redis_fails(), Cause("ReplicaMissing"), Cause("ReplicasTooSlow")),
     ),
     Alert(
         "ProduceSlow",
@@ -224,6 +320,7 @@ ALERTS = [
         "5m",
         "warning",
         "The 95th percentile of Produce requests is {{ $value | humanizeDuration }}.",
+        causes=(*redis_fails(), Cause("ReplicasTooSlow"), Cause("EventLoopSlow")),
     ),
     Alert(
         "GroupLagsBehind",
@@ -231,15 +328,18 @@ ALERTS = [
         "10m",
         "warning",
         "Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in topic {{ $labels.topic }}.",
+        causes=(*GROUP_CANNOT_WORK, Cause("GroupStandsStill", SAME_GROUP)),
     ),
     Alert(
         "GroupStandsStill",
+        # After 13 minutes, which is before GroupLagsBehind.
         f"sum by (group) ({kept('redbroker_group_lag_records')}) > 0 and"
-        " sum by (group) (changes(redbroker_group_committed_offset[10m])) == 0"
+        " sum by (group) (changes(redbroker_group_committed_offset[3m])) == 0"
         f" unless on (group) {WAITING}",
         "10m",
         "warning",
         "Group {{ $labels.group }} has lag, but has committed nothing for ten minutes.",
+        causes=GROUP_CANNOT_WORK,
     ),
     Alert(
         "QueueFallsBehind",
@@ -247,6 +347,7 @@ ALERTS = [
         "10m",
         "warning",
         "Jobs of queue {{ $labels.group }} wait for {{ $value | humanizeDuration }}.",
+        causes=GROUP_CANNOT_WORK,
     ),
     Alert(
         "JobRunsTooLong",
@@ -254,6 +355,7 @@ ALERTS = [
         "3m",
         "warning",
         "A job of queue {{ $labels.group }} runs for {{ $value | humanizeDuration }}.",
+        causes=redis_fails(),
     ),
     Alert(
         "DeadLettersArrive",
@@ -268,6 +370,7 @@ ALERTS = [
         "1m",
         "warning",
         "A transaction is open for {{ $value | humanizeDuration }}: consumers with read_committed wait for it.",
+        causes=redis_fails(),
     ),
     Alert(
         "GroupRebalancesOften",
@@ -275,6 +378,7 @@ ALERTS = [
         "20m",
         "warning",
         "Group {{ $labels.group }} has rebalanced {{ $value | humanize }} times in ten minutes.",
+        causes=GROUP_CANNOT_WORK,
     ),
     Alert(
         "CompactionFails",
@@ -282,6 +386,7 @@ ALERTS = [
         "20m",
         "warning",
         "Worker {{ $labels.instance }} cannot compact a partition. Its log shows the reason.",
+        causes=redis_fails(),
     ),
     Alert(
         "TierBehind",
@@ -289,6 +394,7 @@ ALERTS = [
         "10m",
         "warning",
         "Topic {{ $labels.topic }} is copied to the bucket {{ $value | humanizeDuration }} too late.",
+        causes=(*redis_fails(), Cause("TierNotOwned"), Cause("TierErrors")),
     ),
     Alert(
         "TierNotOwned",
@@ -349,13 +455,15 @@ ALERTS = [
         "5m",
         "warning",
         "Worker {{ $labels.instance }} has not updated its Redis metrics for a minute.",
+        causes=redis_fails(),
     ),
     Alert(
         "AppDown",
-        f"(up{{{APPS}}} == 0) or (redbroker_client_up == 0)",
+        f"{APP_IS_DOWN} * on (instance) group_right (job) {GROUPS_OF_APP} or on (instance) {APP_IS_DOWN}",
         "1m",
         "critical",
-        "App {{ $labels.instance }} cannot be scraped, has stopped, or its event loop is blocked.",
+        "App {{ $labels.instance }}{{ if $labels.group }} of group {{ $labels.group }}{{ end }}"
+        " cannot be scraped, has stopped, or its event loop is blocked.",
     ),
     Alert(
         "AppUnhealthy",
@@ -363,26 +471,48 @@ ALERTS = [
         "1m",
         "critical",
         "App {{ $labels.instance }} has stopped with an error, or a handler is stuck.",
+        causes=(*redis_fails(), Cause("AppDown", SAME_PROCESS)),
     ),
     Alert(
         "AppStalls",
-        "max by (instance) (redbroker_client_stalled_seconds) > 60"
-        " or max by (instance) (redbroker_client_send_stalled_seconds) > 60"
-        " or max by (instance) (redbroker_client_storage_wait_seconds) > 60"
-        " or max by (instance) (redbroker_client_outage_seconds) > 60"
-        " or max by (instance) (redbroker_streams_stalled_seconds) > 60",
+        stalled(
+            "broker",
+            *stalled_steps("join|read|send|commit"),
+            "redbroker_client_send_stalled_seconds",
+            "redbroker_client_storage_wait_seconds",
+        )
+        + " or "
+        + stalled("handler", *stalled_steps("handle|run"))
+        + " or "
+        + stalled("outage", "redbroker_client_outage_seconds", OUTBOX_OUTAGE_S),
         "1m",
         "critical",
-        "App {{ $labels.instance }} has made no progress in one of its steps for {{ $value | humanizeDuration }}.",
+        "App {{ $labels.instance }} has made no progress{{ if $labels.group }} in group {{ $labels.group }}{{ end }}"
+        " for at least {{ $value | humanizeDuration }}. It waits for: {{ $labels.waits_for }}.",
+        causes=(
+            *redis_fails(only='waits_for!="outage"'),
+            Cause("WorkerDown", only='waits_for="broker"'),
+            Cause("AppUnhealthy", SAME_PROCESS),
+        ),
+    ),
+    Alert(
+        "OutboxBehind",
+        # Rejected events: before AppCannotSend is sent. Events that only wait: after AppStalls has fired.
+        f"max by (instance) (({OUTBOX_AGE} > 180 or {OUTBOX_AGE} and redbroker_client_outbox_failed_events > 0)"
+        " and redbroker_client_outbox_up == 1)",
+        "15s",
+        "critical",
+        "Events in the outbox of app {{ $labels.instance }} are not sent, for {{ $value | humanizeDuration }} now.",
+        causes=(*redis_fails(), Cause("AppStalls", SAME_PROCESS)),
+        is_urgent=True,
     ),
     Alert(
         "AppRepeatsWork",
-        events(f"redbroker_client_reruns_total{{{LOSSES}}}", "instance, cause")
-        + " or "
-        + events(f"redbroker_streams_reruns_total{{{LOSSES}}}", "instance, cause"),
+        repeated_work("redbroker_client_reruns_total") + " or " + repeated_work("redbroker_streams_reruns_total"),
         "0m",
         "warning",
         "App {{ $labels.instance }} may have run work twice: {{ $labels.cause }}.",
+        causes=(*redis_fails(only=TIMEOUTS), Cause("AppUnhealthy", SAME_PROCESS, only=TIMEOUTS)),
     ),
     Alert(
         "AppLagsBehind",
@@ -390,6 +520,12 @@ ALERTS = [
         "10m",
         "warning",
         "Apps of group {{ $labels.group }} are {{ $value | humanizeDuration }} behind in topic {{ $labels.topic }}.",
+        causes=(
+            *GROUP_CANNOT_WORK,
+            Cause("GroupStandsStill", SAME_GROUP),
+            Cause("GroupLagsBehind", ("group", "topic")),
+            Cause("QueueFallsBehind", SAME_GROUP),
+        ),
     ),
     Alert(
         "StreamsLagBehind",
@@ -397,6 +533,7 @@ ALERTS = [
         "10m",
         "warning",
         "Stream application {{ $labels.application }} is {{ $value | humanizeDuration }} behind.",
+        causes=(*redis_fails(), Cause("AppStalls", ("application",))),
     ),
     Alert(
         "AppBuriesRecords",
@@ -420,12 +557,16 @@ ALERTS = [
         "10m",
         "warning",
         "{{ $value | humanizePercentage }} of handler calls of {{ $labels.group }} for {{ $labels.topic }} fail.",
+        causes=(*redis_fails(), Cause("AppStalls", SAME_GROUP), Cause("AppBuriesRecords", SAME_GROUP)),
     ),
     Alert(
         "AppCannotSend",
-        events("redbroker_client_records_failed_total", "instance, topic"),
+        f"({events(UNSENT, 'instance, topic')})"
+        f" unless ({UNSENT_BEFORE} and on () {REDIS_HAS_FAILED})"
+        f" unless ({UNSENT_BEFORE} and on (instance) {has_fired('OutboxBehind')})",
         "0m",
         "critical",
         "App {{ $labels.instance }} could not send records to topic {{ $labels.topic }}.",
+        causes=(*redis_fails(), Cause("OutboxBehind", SAME_PROCESS)),
     ),
 ]

@@ -1,4 +1,7 @@
-"""Write the alerts of alerts.py in the formats of Prometheus and of its Kubernetes operator."""
+"""Write the alerts of alerts.py as rules for Prometheus, and their causes as a configuration for Alertmanager.
+
+Queries and summaries are written as JSON, which is valid YAML.
+"""
 
 from __future__ import annotations
 
@@ -6,32 +9,91 @@ import json
 import textwrap
 from pathlib import Path
 
-from grafana.alerts import ALERTS
+from grafana.alerts import ALERTS, Alert, Cause
 
 HERE = Path(__file__).parent
 RULE = HERE.parent / "deploy" / "kubernetes" / "options" / "monitoring" / "alerts.yaml"
 GENERATED = "# Generated from grafana/alerts.py by `python -m grafana`.\n"
 RUNBOOK = "docs/guides/runbooks.md#"
+CAUSE_NAMES = {cause.alert for alert in ALERTS for cause in alert.causes}
+CAUSE_OUTLASTS = "3m"
+"""A cause fires so much longer than its query has a result, so that its symptoms end first."""
+URGENT_INTERVAL = "5s"
+OURS = "system=redbroker"
+"""Other rules in the same Alertmanager may have the same names, such as RedisDown."""
+ROUTE = """\
+# To be notified, add your mail, chat or pager to the receiver: see docs/guides/monitoring.md.
+receivers:
+  - name: redbroker
+
+route:
+  receiver: redbroker
+  routes:
+    - matchers: [{ours}]
+      receiver: redbroker
+      group_by: [alertname, cluster]
+      group_wait: 30s  # time for the cause of an alert to arrive
+      group_interval: 1m
+      routes:
+        - matchers: [{urgent}]
+          group_wait: 5s
+
+# While a source fires, its targets are not sent. `cluster` separates the alerts of several Prometheus servers.
+inhibit_rules:
+"""
 
 
-def alerts() -> str:
-    """The rules for Prometheus. Their strings are JSON, which is valid YAML."""
-    lines = ["groups:", "  - name: redbroker", "    rules:"]
-    for each in ALERTS:
-        lines += [
-            f"      - alert: {each.name}",
-            f"        expr: {json.dumps(each.query)}",
-            f"        for: {each.lasting}",
-            f"        labels: {{severity: {each.severity}}}",
-            f"        annotations: {{summary: {json.dumps(each.summary)}, runbook: {RUNBOOK}{each.name.lower()}}}",
-        ]
-    return "\n".join(lines) + "\n"
+def format_rule(alert: Alert) -> list[str]:
+    """Return the lines of one rule for Prometheus."""
+    lines = [f"      - alert: {alert.name}", f"        expr: {json.dumps(alert.query)}"]
+    lines.append(f"        for: {alert.lasting}")
+    if alert.name in CAUSE_NAMES:
+        lines.append(f"        keep_firing_for: {CAUSE_OUTLASTS}")
+    runbook = RUNBOOK + alert.name.lower()
+    lines.append(f"        labels: {{severity: {alert.severity}, system: redbroker}}")
+    lines.append(f"        annotations: {{summary: {json.dumps(alert.summary)}, runbook: {runbook}}}")
+    return lines
+
+
+def format_rules() -> str:
+    """Return the rules for Prometheus. The urgent ones have a group with a short interval of its own."""
+    usual = ["  - name: redbroker", "    rules:"]
+    urgent = ["  - name: redbroker-urgent", f"    interval: {URGENT_INTERVAL}", "    rules:"]
+    for alert in ALERTS:
+        group = urgent if alert.is_urgent else usual
+        group.extend(format_rule(alert))
+    return "\n".join(["groups:", *usual, *urgent]) + "\n"
+
+
+def match_names(names: list[str]) -> str:
+    """Return the matcher for the alerts with these names."""
+    return f'alertname=~"{"|".join(names)}"'
+
+
+def format_alertmanager() -> str:
+    """Return the configuration of Alertmanager, with one inhibit rule for each cause."""
+    symptoms_by_cause: dict[Cause, list[str]] = {}
+    for alert in ALERTS:
+        for cause in alert.causes:
+            symptoms_by_cause.setdefault(cause, []).append(alert.name)
+    lines = []
+    for cause, symptoms in sorted(symptoms_by_cause.items()):
+        targets = [OURS, match_names(symptoms)]
+        if cause.only:
+            targets.append(cause.only)
+        lines.append(f"  - source_matchers: [{OURS}, alertname={cause.alert}]")
+        lines.append("    target_matchers:")
+        lines.extend(f"      - {matcher}" for matcher in targets)
+        lines.append(f"    equal: [{', '.join(['cluster', *cause.same])}]")
+    urgent = match_names([alert.name for alert in ALERTS if alert.is_urgent])
+    return ROUTE.format(ours=OURS, urgent=f"'{urgent}'") + "\n".join(lines) + "\n"
 
 
 def alert_files() -> dict[Path, str]:
     """The generated files and their text."""
     head = "apiVersion: monitoring.coreos.com/v1\nkind: PrometheusRule\nmetadata: {name: redbroker}\nspec:\n"
     return {
-        HERE / "alerts.yml": GENERATED + alerts(),
-        RULE: GENERATED + head + textwrap.indent(alerts(), "  "),
+        HERE / "alerts.yml": GENERATED + format_rules(),
+        HERE / "alertmanager.yml": GENERATED + format_alertmanager(),
+        RULE: GENERATED + head + textwrap.indent(format_rules(), "  "),
     }

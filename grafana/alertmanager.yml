@@ -1,0 +1,181 @@
+# Generated from grafana/alerts.py by `python -m grafana`.
+# To be notified, add your mail, chat or pager to the receiver: see docs/guides/monitoring.md.
+receivers:
+  - name: redbroker
+
+route:
+  receiver: redbroker
+  routes:
+    - matchers: [system=redbroker]
+      receiver: redbroker
+      group_by: [alertname, cluster]
+      group_wait: 30s  # time for the cause of an alert to arrive
+      group_interval: 1m
+      routes:
+        - matchers: ['alertname=~"RedisDown|RedisRejectsWrites|OutboxBehind"']
+          group_wait: 5s
+
+# While a source fires, its targets are not sent. `cluster` separates the alerts of several Prometheus servers.
+inhibit_rules:
+  - source_matchers: [system=redbroker, alertname=AppBuriesRecords]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"AppRetriesOften"
+    equal: [cluster, group]
+  - source_matchers: [system=redbroker, alertname=AppDown]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"GroupLagsBehind|GroupStandsStill|QueueFallsBehind|GroupRebalancesOften|AppLagsBehind"
+    equal: [cluster, group]
+  - source_matchers: [system=redbroker, alertname=AppDown]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"AppUnhealthy"
+    equal: [cluster, instance]
+  - source_matchers: [system=redbroker, alertname=AppStalls]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"StreamsLagBehind"
+    equal: [cluster, application]
+  - source_matchers: [system=redbroker, alertname=AppStalls]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"GroupLagsBehind|GroupStandsStill|QueueFallsBehind|GroupRebalancesOften|AppLagsBehind|AppRetriesOften"
+    equal: [cluster, group]
+  - source_matchers: [system=redbroker, alertname=AppStalls]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"OutboxBehind"
+    equal: [cluster, instance]
+  - source_matchers: [system=redbroker, alertname=AppUnhealthy]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"AppStalls"
+    equal: [cluster, instance]
+  - source_matchers: [system=redbroker, alertname=AppUnhealthy]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"AppRepeatsWork"
+      - cause=~"lost_lock|lost_partition"
+    equal: [cluster, instance]
+  - source_matchers: [system=redbroker, alertname=EventLoopSlow]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"ProduceSlow"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=GroupLagsBehind]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"AppLagsBehind"
+    equal: [cluster, group, topic]
+  - source_matchers: [system=redbroker, alertname=GroupStandsStill]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"GroupLagsBehind|AppLagsBehind"
+    equal: [cluster, group]
+  - source_matchers: [system=redbroker, alertname=NoLeadingVoter]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"VoterMissing"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=NoSpareCopy]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"CopyMissing"
+    equal: [cluster, shard]
+  - source_matchers: [system=redbroker, alertname=OutboxBehind]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"AppCannotSend"
+    equal: [cluster, instance]
+  - source_matchers: [system=redbroker, alertname=QueueFallsBehind]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"AppLagsBehind"
+    equal: [cluster, group]
+  - source_matchers: [system=redbroker, alertname=RedisDown]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"WorkersMissing|CopyMissing|NoSpareCopy|ReplicasTooSlow|RequestErrors|ProduceSlow|GroupLagsBehind|GroupStandsStill|QueueFallsBehind|JobRunsTooLong|TransactionOpenTooLong|GroupRebalancesOften|CompactionFails|TierBehind|MetricsStale|AppUnhealthy|OutboxBehind|AppLagsBehind|StreamsLagBehind|AppRetriesOften|AppCannotSend"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=RedisDown]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"AppRepeatsWork"
+      - cause=~"lost_lock|lost_partition"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=RedisDown]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"RedisRejectsWrites"
+      - reason=~"cluster|loading|replica"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=RedisDown]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"AppStalls"
+      - waits_for!="outage"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=RedisDown]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"RedisMemoryHigh|ReplicaMissing"
+    equal: [cluster, node]
+  - source_matchers: [system=redbroker, alertname=RedisMemoryHigh]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"RedisMemoryFullSoon"
+    equal: [cluster, node]
+  - source_matchers: [system=redbroker, alertname=RedisRejectsWrites]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"WorkersMissing|RequestErrors|ProduceSlow|GroupLagsBehind|GroupStandsStill|QueueFallsBehind|JobRunsTooLong|TransactionOpenTooLong|GroupRebalancesOften|CompactionFails|TierBehind|MetricsStale|AppUnhealthy|OutboxBehind|AppLagsBehind|StreamsLagBehind|AppRetriesOften|AppCannotSend"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=RedisRejectsWrites]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"AppRepeatsWork"
+      - cause=~"lost_lock|lost_partition"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=RedisRejectsWrites]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"AppStalls"
+      - waits_for!="outage"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=RedisRejectsWrites]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"RedisMemoryHigh|RedisMemoryFullSoon|RedisCannotPersist"
+    equal: [cluster, node]
+  - source_matchers: [system=redbroker, alertname=ReplicaMissing]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"ReplicasTooSlow|RequestErrors"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=ReplicasTooSlow]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"RequestErrors|ProduceSlow"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=TierErrors]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"TierBehind"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=TierNotOwned]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"TierBehind"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=WorkerDown]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"WorkersMissing"
+    equal: [cluster]
+  - source_matchers: [system=redbroker, alertname=WorkerDown]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"AppStalls"
+      - waits_for="broker"
+    equal: [cluster]
