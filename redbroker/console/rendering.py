@@ -42,6 +42,15 @@ def format_number(value: float | None) -> str:
     return "–" if value is None else f"{value:,.0f}"
 
 
+def format_rate(per_s: float) -> str:
+    """Format a rate with few characters: `0`, `0.03`, `4.2`, `420`, `4.2k`, `420k`, `4.2M`."""
+    for size, suffix in ((1e6, "M"), (1e3, "k"), (1, "")):
+        if per_s >= size * 0.9995:  # what would be rounded to 1000 has the next suffix
+            amount = per_s / size
+            return f"{round(amount, 1 if amount < 10 else 0):g}{suffix}"
+    return f"{max(round(per_s, 2), 0.01):g}" if per_s else "0"
+
+
 def format_time(time_ms: int | None) -> str:
     """Format a time in UTC, as in `2026-01-31 12:00:00.123`. None becomes a dash."""
     if time_ms is None:
@@ -74,6 +83,7 @@ TEMPLATES.filters.update(
     age=format_duration,
     counted=format_count,
     number=format_number,
+    rate=format_rate,
     clock=format_time,
     breakable=mark_line_breaks,
     breakable_value=mark_field_breaks,
