@@ -30,13 +30,15 @@ REFUSED_S = 600.0
 class PartitionMemory(NamedTuple):
     """The bytes of a partition in Redis. Each value may be an estimate.
 
-    `delayed` counts delayed records and schedules. `records` counts the log and all other keys.
+    `delayed` counts delayed records and schedules. `records` counts the log and all other keys. `has_log` is
+    False if the partition never had a record, or if Redis has evicted its log.
     """
 
     records: int
     delayed: int
     records_estimated: bool
     delayed_estimated: bool
+    has_log: bool
 
 
 async def measure_keys(storage: Storage, keys: Sequence[bytes], samples: int = FEW_SAMPLES) -> list[int]:
@@ -78,7 +80,8 @@ async def measure_partition(
             measured_keys += _list_keys(ShareKeys(prefix, partition, group.decode()))
     sizes = dict(zip(measured_keys, await measure_keys(storage, measured_keys, samples), strict=True))
     batch_bytes = int(written or 0) - int(trimmed or 0)
-    is_long = batch_bytes > samples * NODE_BYTES
+    has_log = sizes[keys.log] > 0
+    is_long = has_log and batch_bytes > samples * NODE_BYTES
     is_plausible = batch_bytes <= sizes[keys.log] <= batch_bytes * 5 // 4
     if is_long and not is_plausible:
         sizes[keys.log] = batch_bytes * 11 // 10
@@ -89,6 +92,7 @@ async def measure_partition(
         delayed=delayed_bytes,
         records_estimated=is_long or unique_count > samples,
         delayed_estimated=delayed_count > samples,
+        has_log=has_log,
     )
 
 
@@ -135,7 +139,9 @@ class RecentMemory:
             overheads.pop(partition_id, None)  # so that the new value goes to the end of the dict
             try:
                 memory = await measure_partition(self._storage, self._prefix, topic_names[topic_id], index, FEW_SAMPLES)
-                overheads[partition_id] = max(0, memory.records + memory.delayed - batch_bytes[partition_id])
+                overhead = memory.records + memory.delayed - batch_bytes[partition_id]
+                # The state of a partition still counts the batches of a log that Redis has evicted.
+                overheads[partition_id] = max(0, overhead) if memory.has_log else overhead
             except KafkaError as error:
                 # An error that is not retriable means that Redis refuses a command: stop measuring for a while.
                 self._refused_until_s = time.monotonic() + (0 if error.retriable else REFUSED_S)
@@ -145,4 +151,4 @@ class RecentMemory:
                 overheads.clear()
                 break
             await asyncio.gather(*map(measure, chunk))
-        return [batch_bytes[id_] + overheads[id_] if id_ in overheads else None for id_ in partition_ids]
+        return [max(0, batch_bytes[id_] + overheads[id_]) if id_ in overheads else None for id_ in partition_ids]
