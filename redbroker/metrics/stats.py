@@ -224,11 +224,11 @@ class Metrics:
 
 
 TOPIC_COUNTERS = {
-    "batches_in": "Appended record batches.",
-    "records_in": "Appended records.",
-    "bytes_in": "Bytes of appended record batches.",
-    "records_out": "Fetched records.",
-    "bytes_out": "Bytes of fetched record batches.",
+    "batches_in": "Record batches that clients have sent through this worker.",
+    "records_in": "Records that clients have sent through this worker.",
+    "bytes_in": "Bytes of record batches that clients have sent through this worker.",
+    "records_out": "Records that clients have fetched through this worker.",
+    "bytes_out": "Bytes of record batches that clients have fetched through this worker.",
 }
 
 

@@ -76,6 +76,33 @@ def write_partitions(
         text.gauge("kafka_topic_partitions", "Partitions of the topic.", counts)
 
 
+def write_traffic(
+    text: Text, led_partitions: Sequence[tuple[Topic, int]], states: Sequence[PartitionStatus | None]
+) -> None:
+    """Append how many records and bytes all writers have ever appended to the partitions that this worker leads.
+
+    Redis stores these counts, so every worker reports the same values. A topic that is created again begins at 0; its
+    new `topic_id` keeps it apart from the old one.
+    """
+    record_counts = []
+    byte_counts = []
+    for (topic, partition), state in zip(led_partitions, states, strict=True):
+        if state is not None:
+            labels = format_labels(topic=topic.name, topic_id=topic.id, partition=partition)
+            record_counts.append((labels, state.log_end_offset))
+            byte_counts.append((labels, state.appended_bytes))
+    text.counter(
+        "redbroker_partition_appended_records_total",
+        "Records that all writers have appended, including the markers that end transactions.",
+        record_counts,
+    )
+    text.counter(
+        "redbroker_partition_appended_bytes_total",
+        "Bytes of the record batches that all writers have appended, after compression.",
+        byte_counts,
+    )
+
+
 def write_transactions(text: Text, open_s: Sequence[float]) -> None:
     """Append how many transactions are open, and the age of the oldest. `open_s` has the age of each."""
     text.gauge("redbroker_transactions_open", "Open transactions.", len(open_s))

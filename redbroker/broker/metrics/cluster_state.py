@@ -13,7 +13,7 @@ from redbroker.admin.reports.memory import sample_unlisted_keys
 from redbroker.admin.reports.queue_limits import load_limits
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
-from redbroker.broker.metrics.cluster import write_groups, write_partitions, write_transactions
+from redbroker.broker.metrics.cluster import write_groups, write_partitions, write_traffic, write_transactions
 from redbroker.broker.metrics.tier import write_tiered_partitions
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.tier.status import load_tier_status
@@ -100,6 +100,7 @@ async def _append_partitions(
     node_id = engine.workers.node_id
     states = await engine.status.load_partitions(partitions)
     write_partitions(text, partitions, states, node_id, kafka_names=settings.metrics_kafka_names)
+    write_traffic(text, partitions, states)
 
     estimates = await memory.estimate_bytes(partitions, states)
     memory_bytes = []

@@ -52,6 +52,7 @@ class PartitionStatus(NamedTuple):
     """The offsets, leader epoch, sizes and largest timestamp of a partition. `newest_ms` is -1 if it never had one.
 
     `nbytes` is the size in Redis, and `bucket_bytes` that in the bucket. Both can have the same records.
+    `appended_bytes` is the size of all batches that were ever appended, also of those that are deleted.
     """
 
     log_start_offset: int
@@ -61,6 +62,7 @@ class PartitionStatus(NamedTuple):
     batches: int
     newest_ms: int
     bucket_bytes: int = 0
+    appended_bytes: int = 0
 
 
 class RecordCount(NamedTuple):
@@ -205,6 +207,7 @@ def _parse_partition_status(topic: Topic, fields: Sequence[bytes | None] | None)
         batches=batches,
         newest_ms=newest_ms,
         bucket_bytes=bucket_bytes,
+        appended_bytes=written,
     )
 
 
