@@ -1,46 +1,36 @@
-"""Generate the dashboards and alert rules: `python -m grafana`. A test fails if one is out of date."""
+"""Generate the dashboards and alert rules: `python -m grafana`. A test fails if one is out of date.
+
+The JSON states each option on which the meaning of a panel depends. By default, Grafana would show the last value of
+the whole time range, in green below 80, and no value in green too.
+"""
 
 from __future__ import annotations
 
 import json
+import re
+from collections import defaultdict
 from pathlib import Path
+from string import ascii_uppercase
 from typing import Any
 
-from grafana.panels import DASHBOARDS, Panel
+from grafana.panel_types import Number, Panel
+from grafana.panels import DASHBOARDS
 from grafana.rules import alert_files
 
 HERE = Path(__file__).parent
-SOURCE = {"type": "prometheus", "uid": "${datasource}"}
-VARIABLES = {
-    "topic": "redbroker_partition_end_offset",
-    "group": "redbroker_group_members",
-    "instance": "redbroker_worker_ready",
-}
-OF_APPS = {
-    "topic": "redbroker_client_records_sent_total",
-    "group": "redbroker_client_partitions",
-    "instance": "redbroker_client_up",
-}
-OF_QUEUES = {"group": "redbroker_share_waiting_seconds"}
-OF_STREAMS = {"application": "redbroker_streams_tasks", "instance": "redbroker_streams_tasks"}
+DATASOURCE = {"type": "prometheus", "uid": "${datasource}"}
+DATASOURCE_VARIABLE = {"name": "datasource", "type": "datasource", "query": "prometheus", "label": "Prometheus"}
+GRID_WIDTH = 24
+UNKNOWN = {"text": "unknown", "color": "#8e8e8e"}
+SELECTOR = re.compile(r"(redbroker_\w+)\{([^}]*)\}")
+FILTER = re.compile(r'\b(\w+)=~"\$\1"')
+"""A label that is compared with the variable of the same name: `topic=~"$topic"`."""
 
 
 def dashboard(name: str) -> dict[str, Any]:
-    """One dashboard as Grafana's JSON model. A row has three charts or four single values."""
-    panels = []
-    x = 0
-    y = 0
-    row = 0
-    variables = {"apps": OF_APPS, "queues": OF_QUEUES, "streams": OF_STREAMS}.get(name, VARIABLES)
-    for number, each in enumerate(DASHBOARDS[name], 1):
-        width, height = (6, 4) if each.stat else (8, 8)
-        if x + width > 24:
-            x = 0
-            y = y + row
-            row = 0
-        panels.append(panel(each, number, {"x": x, "y": y, "w": width, "h": height}))
-        x = x + width
-        row = max(row, height)
+    """Return one dashboard as Grafana's JSON model."""
+    panels = DASHBOARDS[name]
+    placed_panels = zip(panels, lay_out(panels), strict=True)
     return {
         "uid": f"redbroker-{name}",
         "title": f"RedBroker {name}",
@@ -49,50 +39,121 @@ def dashboard(name: str) -> dict[str, Any]:
         "editable": True,
         "refresh": "10s",
         "time": {"from": "now-1h", "to": "now"},
-        "templating": {"list": [SOURCE_VARIABLE, *(variable(*each) for each in variables.items())]},
+        "templating": {"list": [DATASOURCE_VARIABLE, *build_variables(panels)]},
         "links": [{"type": "dashboards", "tags": ["redbroker"], "title": "RedBroker", "asDropdown": False}],
-        "panels": panels,
+        "panels": [build_panel(panel, panel_id, place) for panel_id, (panel, place) in enumerate(placed_panels, 1)],
     }
 
 
-SOURCE_VARIABLE = {"name": "datasource", "type": "datasource", "query": "prometheus", "label": "Prometheus"}
+def lay_out(panels: list[Panel]) -> list[dict[str, int]]:
+    """Return the position and size of each panel. A row has three charts or four numbers."""
+    places = []
+    x = 0
+    y = 0
+    row_height = 0
+    for panel in panels:
+        width, height = (6, 4) if isinstance(panel, Number) else (8, 8)
+        if x + width > GRID_WIDTH or height != row_height:
+            x = 0
+            y += row_height
+            row_height = height
+        places.append({"x": x, "y": y, "w": width, "h": height})
+        x += width
+    return places
 
 
-def variable(name: str, metric: str) -> dict[str, Any]:
-    """A dashboard variable with all values of a label."""
-    query = f"label_values({metric}, {name})"
+def build_variables(panels: list[Panel]) -> list[dict[str, Any]]:
+    """Return the variables by which these panels filter. Each offers the values of all metrics that it filters."""
+    metrics_by_label: dict[str, set[str]] = defaultdict(set)
+    queries = " ".join(query for panel in panels for query in panel.queries.values())
+    for metric, filters in SELECTOR.findall(queries):
+        for label in FILTER.findall(filters):
+            metrics_by_label[label].add(metric)
+    return [build_variable(label, metrics) for label, metrics in sorted(metrics_by_label.items())]
+
+
+def build_variable(label: str, metrics: set[str]) -> dict[str, Any]:
+    """Return a variable with all values that a label has in these metrics."""
+    names = "|".join(sorted(metrics))
+    query = f'label_values({{__name__=~"{names}"}}, {label})'
     return {
-        "name": name,
+        "name": label,
         "type": "query",
-        "datasource": SOURCE,
-        "query": {"query": query, "refId": name},
+        "datasource": DATASOURCE,
+        "query": {"query": query, "refId": label},
         "definition": query,
-        "refresh": 2,
+        "refresh": 2,  # whenever the time range changes
         "includeAll": True,
         "multi": True,
         "allValue": ".*",
         "current": {"text": "All", "value": "$__all"},
-        "sort": 1,
+        "sort": 1,  # alphabetically
     }
 
 
-def panel(each: Panel, number: int, place: dict[str, int]) -> dict[str, Any]:
-    """One panel as JSON."""
+def build_panel(panel: Panel, panel_id: int, place: dict[str, int]) -> dict[str, Any]:
+    """Return one panel as JSON."""
+    is_number = isinstance(panel, Number)
+    targets = [
+        {
+            "refId": ascii_uppercase[index],
+            "datasource": DATASOURCE,
+            "expr": query,
+            "legendFormat": legend,
+            "instant": is_number,
+            "range": not is_number,
+        }
+        for index, (legend, query) in enumerate(panel.queries.items())
+    ]
     return {
-        "id": number,
-        "type": "stat" if each.stat else "timeseries",
-        "title": each.title,
-        "datasource": SOURCE,
+        "id": panel_id,
+        "title": panel.title,
+        "description": panel.description,
+        "datasource": DATASOURCE,
         "gridPos": place,
-        "fieldConfig": {
-            "defaults": {"unit": each.unit, "min": 0, "custom": {"fillOpacity": 8, "showPoints": "never"}},
-            "overrides": [],
+        **(style_number(panel) if isinstance(panel, Number) else style_chart(panel.unit)),
+        "targets": targets,
+    }
+
+
+def style_number(number: Number) -> dict[str, Any]:
+    """Return the fields of a panel that make it a large number."""
+    steps: list[dict[str, Any]] = [{"value": None, "color": number.colours.lowest}]
+    steps += [{"value": value, "color": colour} for value, colour in sorted(number.colours.steps.items())]
+    defaults = {
+        "unit": number.unit,
+        "color": {"mode": "thresholds"},
+        "thresholds": {"mode": "absolute", "steps": steps},
+        # Grafana displays an empty result as null. `noValue` would keep the colour of the lowest step.
+        "mappings": [{"type": "special", "options": {"match": "null+nan", "result": UNKNOWN}}],
+    }
+    return {
+        "type": "stat",
+        "fieldConfig": {"defaults": defaults, "overrides": []},
+        "options": {
+            "reduceOptions": {"calcs": ["last"], "values": False},
+            "colorMode": "value",
+            "graphMode": "none",
+            "textMode": "value_and_name" if number.legend else "value",
         },
-        "options": {"legend": {"displayMode": "list", "placement": "bottom"}, "tooltip": {"mode": "multi"}},
-        "targets": [
-            {"refId": chr(65 + place), "datasource": SOURCE, "expr": query, "legendFormat": legend}
-            for place, (legend, query) in enumerate(each.queries.items())
-        ],
+    }
+
+
+def style_chart(unit: str) -> dict[str, Any]:
+    """Return the fields of a panel that make it a chart. A line has a gap where its source was down."""
+    defaults = {
+        "unit": unit,
+        "min": 0,
+        "color": {"mode": "palette-classic"},
+        "custom": {"fillOpacity": 8, "showPoints": "never", "spanNulls": False},
+    }
+    return {
+        "type": "timeseries",
+        "fieldConfig": {"defaults": defaults, "overrides": []},
+        "options": {
+            "legend": {"showLegend": True, "displayMode": "list", "placement": "bottom"},
+            "tooltip": {"mode": "multi", "sort": "desc"},
+        },
     }
 
 

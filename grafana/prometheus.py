@@ -15,6 +15,7 @@ from typing import Any
 
 ALERTS = Path(__file__).with_name("alerts.yml")
 INTERVAL = {
+    "$__rate_interval_ms": "20000",
     "$__rate_interval": "20s",
     "$__range": "60s",
     "$topic": ".*",
@@ -46,17 +47,23 @@ def prometheus_binary() -> str | None:
 class Prometheus:
     """`with Prometheus(folder, ["127.0.0.1:9644"]) as prometheus:` scrapes these addresses every second.
 
-    `jobs`: further `scrape_configs`.
+    `jobs`: further `scrape_configs`. `sections` replace top-level sections of the configuration.
     """
 
     def __init__(
-        self, folder: Path, targets: Sequence[str], apps: Sequence[str] = (), jobs: Sequence[dict[str, Any]] = ()
+        self,
+        folder: Path,
+        targets: Sequence[str],
+        apps: Sequence[str] = (),
+        jobs: Sequence[dict[str, Any]] = (),
+        sections: dict[str, Any] | None = None,
     ) -> None:
         self.folder = folder
         self.targets = list(targets)
         self.apps = list(apps)
         self.port = free_port()
         self.jobs = jobs
+        self.sections = sections or {}
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Prometheus:
@@ -70,7 +77,7 @@ class Prometheus:
                 *self.jobs,
             ],
         }
-        (self.folder / "prometheus.yml").write_text(json.dumps(configuration))
+        (self.folder / "prometheus.yml").write_text(json.dumps(configuration | self.sections))
         with (self.folder / "log").open("wb") as log:
             self._process = subprocess.Popen(
                 [
