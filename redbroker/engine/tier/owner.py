@@ -162,6 +162,7 @@ class Owner:
         await self._storage.call(self._keys.tier, "HSET", self._keys.tier, "tokens", f"0 {token}")
         await self._storage.call(self._keys.tier, "HDEL", self._keys.tier, "run")
         await self._bucket.put(self._path, token.encode())
+        await self._storage.call(self._keys.tier, "HSET", self._keys.tier, "claimed", int(time.time() * 1000))
         self.owned = True
         self._checked_s = time.monotonic()
 

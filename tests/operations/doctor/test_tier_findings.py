@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +13,16 @@ import pytest
 
 from redbroker.engine import Engine
 from redbroker.engine.keys import MetaKeys
+from redbroker.engine.tier.failures import share_failures
+from redbroker.operations.doctor.findings import examine
 from redbroker.operations.doctor.tier_findings import check_tier
 from redbroker.settings.config import Settings
+from tests.engine.tier.test_recovery import again, filled
+from tests.support.background import running
 from tests.support.s3 import S3Server
 from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, put, tiered_engine
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -64,6 +70,30 @@ async def test_errors_of_workers_until_they_are_old(engine: Engine) -> None:
     key = MetaKeys(engine.settings.key_prefix).tier
     for age_s, shown in ((10, ["risk node 7: s3://records refused a request"]), (3_600, [])):
         failure = [int((time.time() - age_s) * 1000), "read", "s3://records refused a request. fix: check the key"]
+        await engine.storage.call(key, "HSET", key, "failure:7", orjson.dumps(failure))
+        assert await sentences(engine) == shown
+
+
+async def test_the_advice_to_recover_ends_with_the_recovery(engine: Engine, valkey: Server, tmp_path: Path) -> None:
+    keys = MetaKeys(engine.settings.key_prefix)
+    assert engine.tier.owner
+    await filled(engine)
+    valkey.flush()
+    await engine.tier.owner.check()
+    async with running(partial(share_failures, engine.storage, keys, engine.workers, engine.tier.stats)):
+        await until(lambda: valkey.command("HEXISTS", keys.tier, f"failure:{engine.workers.node_id}"))
+    assert b"redbroker tier recover" in b"".join(valkey.command("HVALS", keys.tier))
+    await again(valkey.url, f"file://{tmp_path}")
+    _, findings = await examine(engine.settings)
+    assert [finding for finding in findings if "recover" in finding.fix] == []
+
+
+async def test_a_claim_hides_earlier_errors_but_not_later_ones(engine: Engine) -> None:
+    key = MetaKeys(engine.settings.key_prefix).tier
+    assert engine.tier.owner
+    await engine.tier.owner.claim()
+    for later_s, shown in ((-10, []), (60, ["risk node 7: it is empty"])):
+        failure = [int((time.time() + later_s) * 1000), "copy", "it is empty. fix: run `redbroker tier claim`"]
         await engine.storage.call(key, "HSET", key, "failure:7", orjson.dumps(failure))
         assert await sentences(engine) == shown
 
