@@ -77,15 +77,14 @@ def describe(
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
-    """Show a group's members, their partitions, and the lag of each partition in records and seconds."""
-    from redbroker.admin.groups import load_snapshot
-    from redbroker.cli.group_view import render, watch_group
+    """Show a group's members, their partitions, the lag of each partition, and the group's open dead letters."""
+    from redbroker.cli.group_view import load_description, render, watch_group
 
     async def print_group(cluster: Cluster) -> None:
         if watch:
             await watch_group(cluster, name, every_s, output)
         else:
-            print_page(output, await load_snapshot(cluster, name), render)
+            print_page(output, await load_description(cluster, name), render)
 
     run_with_cluster(load_cluster_settings(storage), print_group)
 

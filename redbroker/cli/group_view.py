@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 
 from redbroker.admin.groups import load_snapshot
 from redbroker.admin.moments import format_time
+from redbroker.admin.reports import catalog
 from redbroker.admin.reports.groups import BACKLOG_KEYS, GroupSnapshot, MemberRow
 from redbroker.admin.reports.outages import OutageRow
 from redbroker.admin.services import list_processes
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
 from redbroker.cli.output import build_table, select_columns, watch
@@ -26,6 +28,17 @@ if TYPE_CHECKING:
 
 
 CHANGES_SHOWN = 8
+
+
+async def load_description(cluster: Cluster, name: str) -> GroupSnapshot:
+    """Load the snapshot of a group, with its open dead letters. Raises GROUP_ID_NOT_FOUND."""
+    group = await load_snapshot(cluster, name)
+    try:
+        group["open_dead_letters"] = await cluster.load_report(catalog.GROUP_DEAD_LETTERS, name)
+    except KafkaError as error:
+        if error.code is not ErrorCode.UNSUPPORTED_VERSION:  # workers up to 0.9 lack this report
+            group["open_dead_letters"] = None
+    return group
 
 
 def format_headline(group: GroupSnapshot) -> str:
@@ -57,12 +70,27 @@ def describe_outage(outage: OutageRow) -> str:
     return f"An outage holds up {outage['function']} since {since}, in {processes}: {outage['reason']}"
 
 
+def _describe_dead_letters(group: GroupSnapshot) -> list[str]:
+    """Return a line for each topic with open dead letters of a group, with the command that lists them."""
+    rows = group.get("open_dead_letters", [])
+    if rows is None:
+        return ["its dead letters could not be read"]
+    lines = []
+    for row in rows:
+        count = format_count(row["open"], "open dead letter")
+        if row["is_partial"]:
+            count = f"at least {count}"
+        lines.append(f"{count}: redbroker dlq list {row['topic']}")
+    return lines
+
+
 def render(group: GroupSnapshot, history: Sequence[str] = ()) -> RenderableType:
-    """Return the page of a group: a headline, outages, partitions and members, and the recent changes in `history`."""
+    """Return the page of a group: a headline, what is wrong, partitions, members, and the changes in `history`."""
     from rich.console import Group as Lines
 
     outages = map(describe_outage, group.get("outages", []))
-    lines: list[RenderableType] = [format_headline(group), *outages, *render_details(group)]
+    lines: list[RenderableType] = [format_headline(group), *outages, *_describe_dead_letters(group)]
+    lines += render_details(group)
     lines += _render_skipped(group["group"], group.get("skipped", []))
     if history:
         lines += ["", *history]
@@ -188,7 +216,7 @@ async def watch_group(cluster: Cluster, name: str, every_s: float, output: Forma
 
     async def load_and_note_changes() -> GroupSnapshot:
         nonlocal before
-        group = await load_snapshot(cluster, name)
+        group = await load_description(cluster, name)
         history.extend(f"{time.strftime('%H:%M:%S')}  {change}" for change in describe_changes(before, group))
         del history[:-CHANGES_SHOWN]  # keeps only the newest changes
         before = group

@@ -14,6 +14,7 @@ from typing import Any
 import orjson
 import pytest
 
+from redbroker import Connection
 from redbroker.broker.api import load_apis
 from redbroker.cli.group_view import describe_changes, format_headline
 from redbroker.engine import Engine
@@ -22,6 +23,7 @@ from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import Append
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.settings.config import Settings
+from tests.admin.reports.test_dead_letters import bury
 from tests.support.command import REDBROKER, as_json, command
 from tests.support.memberships import joined
 from tests.support.servers import Server
@@ -357,3 +359,18 @@ def test_the_headline_shows_the_lag() -> None:
     assert line.startswith("app  Stable  classic, range  generation 1  1 member on 1 host")
     assert "lag 1,500 records, 1 h 2 m" in line
     assert "no members" in format_headline(snapshot(members=[]))
+
+
+def test_describe_names_open_dead_letters_and_the_command_that_lists_them(storage: Server) -> None:
+    async def fail() -> None:
+        async with Connection(storage.url) as connection:
+            await bury(connection, "parked", "app", "other", "app")
+
+    at(storage, commit_four)
+    assert "dead letter" not in command("group", "describe", "app").out
+    asyncio.run(fail())
+    count, _, advice = command("group", "describe", "app").lines[1].partition(": redbroker ")
+    assert count == "2 open dead letters"
+    assert command(*advice.split()).code == 0
+    [row] = as_json("group", "describe", "app")["open_dead_letters"]
+    assert row == {"topic": "parked", "group": "app", "open": 2, "is_partial": False}

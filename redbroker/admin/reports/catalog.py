@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports.dead_letters import DeadLetterRow
     from redbroker.admin.reports.delayed_jobs import DelayedMatches
     from redbroker.admin.reports.groups import GroupOffsets, GroupSnapshot
     from redbroker.admin.reports.lag import LagRow
@@ -49,6 +50,7 @@ TOPIC_RESENT: Report[list[str]] = Report("topic.resent")
 TOPIC_WORK: Report[list[WorkRow]] = Report("topic.work")
 
 # Where the type of these allows None, it means that the group or the queue does not exist.
+GROUP_DEAD_LETTERS: Report[list[DeadLetterRow]] = Report("group.dead_letters")
 GROUP_IS_APPLICATION: Report[bool] = Report("group.is_application")
 GROUP_HIDDEN_RETRIES: Report[dict[str, int]] = Report("group.hidden_retries")
 """The number of waiting records in each retry topic that the reader may not read. It needs the option `topic`."""

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, Final, NotRequired, TypedDict, TypeGuard
 
 from redbroker.admin.reports.applications import get_application_store
+from redbroker.admin.reports.dead_letters import DeadLetterRow
 from redbroker.admin.reports.lag import drop_hidden_topics
 from redbroker.admin.reports.outages import OutageRow, load_outage_rows
 from redbroker.admin.reports.skipped import SkippedRow, count_skipped
@@ -107,6 +108,8 @@ class GroupSnapshot(TypedDict):
     """The events for whose types the group had no handler. Workers up to 0.9 do not send it."""
     outages: NotRequired[list[OutageRow]]
     """What its members wait for now. Workers up to 0.9 do not send it."""
+    open_dead_letters: NotRequired[list[DeadLetterRow] | None]
+    """Only `redbroker group describe` adds it, because that reads other topics. None if they cannot be read."""
     partitions: list[GroupPartitionRow]
     members: list[MemberRow]
 

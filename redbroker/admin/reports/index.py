@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from redbroker.admin.reports import (
     ReportRequest,
     catalog,
+    dead_letters,
     delayed_jobs,
     groups,
     lag,
@@ -46,6 +47,7 @@ REPORTS: Mapping[str, Builder[object]] = dict(
         _bind(catalog.TOPIC_MARKS, topics.load_marks),
         _bind(catalog.TOPIC_RESENT, topics.load_closed_offsets),
         _bind(catalog.TOPIC_WORK, work.load_work),
+        _bind(catalog.GROUP_DEAD_LETTERS, dead_letters.load_group_dead_letters),
         _bind(catalog.GROUP_IS_APPLICATION, groups.is_application),
         _bind(catalog.GROUP_HIDDEN_RETRIES, work.count_hidden_retries),
         _bind(catalog.GROUP_LAG, lag.load_group_lag),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -13,11 +14,13 @@ from redbroker.admin.folding import find_own_retry_topics, fold_lag_rows
 from redbroker.admin.groups import build_not_found_error
 from redbroker.admin.renames import describe_rename, load_visible_renames
 from redbroker.admin.reports import ReportRequest
+from redbroker.admin.reports.dead_letters import DeadLetterRow, load_open_dead_letters
 from redbroker.admin.reports.groups import is_application, load_snapshot
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
 from redbroker.admin.reports.outages import OutageRow, load_outage_rows
 from redbroker.admin.services import list_processes, list_running_labels
 from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user
 from redbroker.console.listing import Listing
@@ -39,6 +42,7 @@ GROUPS_MAX = 100
 PARTITIONS_MAX = 300
 """Partitions on the page of a group: those that are furthest behind."""
 MEMBERS_MAX = 100
+DEAD_LETTERS_WAIT_S = 2.0
 TREND_WIDTH = 80
 TREND_HEIGHT = 20
 COLUMNS: Mapping[str, Callable[[Any], Any]] = {
@@ -76,7 +80,22 @@ async def show_groups(request: Request) -> Response:
     outage_loads = (_load_outages(console, row["group"], group) for row, group in zip(rows, stored_groups, strict=True))
     for row, outages in zip(rows, await asyncio.gather(*outage_loads), strict=True):
         row["outages"] = outages
-    return render_page(request, "groups/groups.html", rows=rows, listing=listing, total=len(names))
+    dead_letters = await _load_dead_letters(console, user)
+    return render_page(
+        request, "groups/groups.html", rows=rows, dead_letters=dead_letters, listing=listing, total=len(names)
+    )
+
+
+async def _load_dead_letters(console: Console, user: ConsoleUser) -> dict[str | None, list[DeadLetterRow]] | None:
+    """Return the open dead letters that the user may read, by group. Return None if they cannot be read in time."""
+    report_request = ReportRequest(sees_group=user.sees_group, allows=user.allows)
+    with contextlib.suppress(KafkaError, TimeoutError):
+        async with timeout(DEAD_LETTERS_WAIT_S):
+            rows_by_group: dict[str | None, list[DeadLetterRow]] = {}
+            for row in await load_open_dead_letters(console.engine, report_request):
+                rows_by_group.setdefault(row["group"], []).append(row)
+            return rows_by_group
+    return None
 
 
 async def _load_outages(console: Console, name: str, group: Group | KafkaError | None) -> list[OutageRow]:
@@ -180,6 +199,7 @@ async def show_group(request: Request) -> Response:
         "groups/group.html",
         group=snapshot,
         members=members,
+        dead_letters=await _load_dead_letters(console, user),
         rename_notes=[describe_rename(old, new) for old, new in sorted(related_names)],
         # It is unknown which members without a label share a process.
         process_count=len(processes) if all(process.name for process in processes) else None,

@@ -74,6 +74,13 @@ class OffsetRanges:
             total += max(0, overlap)
         return total
 
+    def skip(self, offset: int) -> int:
+        """Return the first offset from this one on that is not in the set."""
+        if offset not in self:
+            return offset
+        _, last = self._ranges[self._find_range_after(offset) - 1]
+        return last + 1
+
     def drop_before(self, start: int) -> None:
         """Remove the ranges that end before the offset `start`."""
         self._ranges = [(first, last) for first, last in self._ranges if last >= start]

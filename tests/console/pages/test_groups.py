@@ -13,6 +13,7 @@ from redbroker.console.pages.groups import format_trend_line
 from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.security.acls import Operation, ResourceType
+from tests.admin.reports.test_dead_letters import bury, dismiss
 from tests.console.text_browser import TextBrowser
 from tests.console.users import text_of
 from tests.support.console import Site, allow, as_alice
@@ -169,3 +170,27 @@ def test_a_sum_leaves_out_retry_topics_that_the_user_may_not_see(guarded: Site) 
     wait_until(lambda: "billing Empty 3 " in text_of(as_alice(guarded, "GET", "/topics/orders/groups")))
     for path in ("/", "/groups", "/topics", "/topics/orders/groups", "/group?name=billing"):
         assert "retr" not in text_of(as_alice(guarded, "GET", path)), path
+
+
+def test_open_dead_letters_are_linked_from_their_group_until_they_are_dismissed(site: Site) -> None:
+    site.run(fill)
+    site.run(lambda connection: bury(connection, "parked", "billing", "billing", "other"))
+    for path in ("/groups", "/group?name=billing"):
+        browser = TextBrowser(site, path)
+        assert browser.text.count("open dead letter") == 1
+        browser.follow("2 open dead letters")
+        assert "open 3" in browser.text
+    site.run(lambda connection: dismiss(connection, "parked", 0, 1))
+    assert "open dead letter" not in site.text("/groups") + site.text("/group?name=billing")
+
+
+def test_dead_letters_are_shown_only_to_who_may_read_them(guarded: Site) -> None:
+    guarded.run(fill)
+    guarded.run(lambda connection: bury(connection, "parked", "billing"))
+    guarded.run(partial(allow, name="billing", kind=ResourceType.GROUP, operation=Operation.DESCRIBE))
+    guarded.run(partial(allow, name="parked", kind=ResourceType.TOPIC, operation=Operation.DESCRIBE))
+    wait_until(lambda: as_alice(guarded, "GET", "/group?name=billing").status_code == 200)
+    for path in ("/groups", "/group?name=billing"):
+        assert "parked" not in as_alice(guarded, "GET", path).text
+    guarded.run(partial(allow, name="parked", kind=ResourceType.TOPIC, operation=Operation.READ))
+    wait_until(lambda: "1 open dead letter" in as_alice(guarded, "GET", "/groups").text)

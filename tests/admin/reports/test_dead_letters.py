@@ -1,0 +1,122 @@
+"""The open dead letters of each group, whatever their topic is called, and whoever shares it."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from typing import Any
+
+import pytest
+
+from redbroker import Connection, Producer, RedBroker, Retry
+from redbroker.admin.over_redis import OverRedis
+from redbroker.admin.reports import ReportRequest, dead_letters
+from redbroker.admin.reports.dead_letters import load_open_dead_letters
+from redbroker.engine.log.dead_letter_marks import store_marks
+from redbroker.operations.dead_letters.letters import count_by_state
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+
+@pytest.fixture
+async def connection(valkey: Server) -> AsyncIterator[Connection]:
+    async with Connection(valkey.url) as connection:
+        yield connection
+
+
+def failure_of(group: str) -> dict[str, str]:
+    return {"redbroker-attempt": "1", "redbroker-group": group, "redbroker-origin": "orders/0/0/1"}
+
+
+async def bury(connection: Connection, topic: str, *groups: str) -> None:
+    """Store a dead letter of each group in a topic with one partition."""
+    if connection.engine.topics.get(topic) is None:
+        await connection.engine.topics.create(topic, 1)
+    async with Producer(connection) as producer:
+        for group in groups:
+            await producer.send(topic, b"x", headers=failure_of(group))
+
+
+async def count(connection: Connection, **permissions: Any) -> dict[tuple[str, str | None], int]:
+    rows = await load_open_dead_letters(connection.engine, ReportRequest(**permissions))
+    return {(row["topic"], row["group"]): row["open"] for row in rows}
+
+
+async def dismiss(connection: Connection, topic: str, *offsets: int) -> None:
+    engine = connection.engine
+    positions = [(0, offset) for offset in offsets]
+    await store_marks(engine.storage, engine.log, engine.topics.all()[topic], positions, "dismissed")
+
+
+async def test_real_failures_count_for_their_groups_and_retries_do_not(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", value=int)
+    retry = Retry(attempts=2, backoff_s=0.01)
+
+    @orders.subscribe(group="billing", dlq="parked", retry=retry)
+    async def bill(number: int) -> None:
+        raise ValueError(number)
+
+    @orders.subscribe(group="shipping", dlq="parked", retry=retry)
+    async def ship(number: int) -> None:
+        if number == 0:
+            raise ValueError(number)
+
+    async with Connection(valkey.url) as connection, app:
+        for number in range(3):
+            await orders.send(number)
+
+        async def has_all() -> bool:
+            return await count(connection) == {("parked", "billing"): 3, ("parked", "shipping"): 1}
+
+        await until(has_all)
+
+
+async def test_the_counts_follow_new_closed_and_deleted_dead_letters(connection: Connection) -> None:
+    await bury(connection, "parked", "a", "b", "a")
+    assert await count(connection) == {("parked", "a"): 2, ("parked", "b"): 1}
+    await bury(connection, "parked", "b", "c")
+    await dismiss(connection, "parked", 0, 4)
+    assert await count(connection) == {("parked", "a"): 1, ("parked", "b"): 2}
+    await connection.engine.topics.delete("parked")
+    assert await count(connection) == {}
+    await bury(connection, "parked", "d")
+    assert await count(connection) == {("parked", "d"): 1}
+
+
+async def test_aborted_dead_letters_and_markers_do_not_count(connection: Connection) -> None:
+    await connection.engine.topics.create("parked", 1)
+    async with Producer(connection, transactional_id="t") as producer:
+        with pytest.raises(ZeroDivisionError):
+            async with producer.transaction() as transaction:
+                await transaction.send("parked", b"x", headers=failure_of("a"))
+                raise ZeroDivisionError
+        async with producer.transaction() as transaction:
+            await transaction.send("parked", b"x", headers=failure_of("b"))
+
+    async def has_one() -> bool:
+        return await count(connection) == {("parked", "b"): 1}
+
+    await until(has_one)
+
+
+async def test_a_flood_is_counted_whole_but_read_in_part(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dead_letters, "READ_BYTES", 1)
+    for _ in range(20):
+        await bury(connection, "parked", "a")
+    await dismiss(connection, "parked", 0, 1, 19)
+    rows = await load_open_dead_letters(connection.engine, ReportRequest())
+    assert {row["group"]: (row["open"], row["is_partial"]) for row in rows} == {"a": (8, True), None: (9, True)}
+    states = await count_by_state(OverRedis(connection.engine), connection.engine.topics.all()["parked"])
+    assert states["open"] == 17
+    await count(connection)
+    assert await count(connection) == {("parked", "a"): 17}
+
+
+async def test_a_reader_gets_neither_unreadable_topics_nor_the_names_of_hidden_groups(connection: Connection) -> None:
+    await bury(connection, "parked", "a", "b", "c")
+    await bury(connection, "secret", "a")
+    await count(connection)  # what this has read must not reach the next reader
+    visible = await count(connection, sees_group=lambda name: name == "a", allows=lambda _, name: name == "parked")
+    assert visible == {("parked", "a"): 1, ("parked", None): 2}
