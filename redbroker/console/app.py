@@ -30,6 +30,7 @@ from redbroker.console.pages import (
     keys,
     memory,
     message,
+    message_rows,
     messages,
     overview,
     produce,
@@ -76,8 +77,8 @@ NO_MEMORY = "This page needs more memory than the console may use; fix: show few
 
 PAGE_MODULES = (
     acls, audit, charts, dead_letters, dismissing, find, group_changes, group_rename, groups, keys, memory, message,
-    messages, overview, produce, queues, quotas, rerunning, resending, streams, topic, topic_changes, topics, trace,
-    transactions, users,
+    message_rows, messages, overview, produce, queues, quotas, rerunning, resending, streams, topic, topic_changes,
+    topics, trace, transactions, users,
 )  # fmt: skip
 
 

@@ -96,12 +96,19 @@ class DisplayedBytes:
 
         It begins shortly before that byte. If the position is near the start, or -1, this is the normal `preview`.
         """
-        if position < PREVIEW_CHARS // 2 or not self.data:
+        start = self.find_preview_start(position)
+        if not start or not self.data:
             return self.preview
+        return "…" + DisplayedBytes(self.data[start : start + 5 * PREVIEW_CHARS]).preview
+
+    def find_preview_start(self, position: int) -> int:
+        """Return the index of the byte at which `preview_at` begins."""
+        if position < PREVIEW_CHARS // 2 or not self.data:
+            return 0
         start = position - PREVIEW_CHARS // 4
         while start < position and self.data[start] & 0xC0 == 0x80:  # skip UTF-8 continuation bytes (10xxxxxx)
             start += 1
-        return "…" + DisplayedBytes(self.data[start : start + 5 * PREVIEW_CHARS]).preview
+        return start
 
     @cached_property
     def text(self) -> str:

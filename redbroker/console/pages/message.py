@@ -12,6 +12,7 @@ from redbroker.base.errors import UsageError, value_or_raise
 from redbroker.client.consumer.aborted import hide_aborted
 from redbroker.client.records.payload import Payload
 from redbroker.console.access import Permission
+from redbroker.console.colours import colour_content
 from redbroker.console.context import get_console, get_user, is_from_console, load_topic
 from redbroker.console.pages.trace import build_key_trace_url
 from redbroker.console.rendering import render_page
@@ -42,6 +43,7 @@ class Message(NamedTuple):
     record: Record
     header: BatchHeader
     leader_epoch: int
+    batch: Payload
 
     @property
     def codec(self) -> str:
@@ -76,8 +78,9 @@ async def read_message(engine: Engine, topic: Topic, partition: int, offset: int
         header = read_header(stored.batch)
         if header.control:
             return f"Offset {offset} belongs to an aborted transaction, or ends a transaction."
-        if record := Payload.decompress(stored, engine.settings.frame_bytes_max).find_record(offset):
-            return Message(record, header, stored.leader_epoch)
+        batch = Payload.decompress(stored, engine.settings.frame_bytes_max)
+        if record := batch.find_record(offset):
+            return Message(record, header, stored.leader_epoch, batch)
     return f"The message at offset {offset} is deleted, because a newer one has the same key."
 
 
@@ -109,6 +112,7 @@ async def show_message(request: Request) -> Response:
         message=message_or_reason,
         headers_max=HEADERS_MAX,
         display_bytes=display_bytes,
+        colour_content=colour_content,
         build_key_trace_url=build_key_trace_url,
         registry_problem=await console.load_schemas([message_or_reason.record]),
         key=console.decode_for_display(message_or_reason.record, "key"),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -14,14 +14,13 @@ from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.console.access import Permission
+from redbroker.console.columns import COLUMNS_MAX
 from redbroker.console.context import get_console, get_user, is_from_console, load_topic
+from redbroker.console.pages.message_rows import Row, build_rows
 from redbroker.console.pages.streams import load_visible_applications
 from redbroker.console.rendering import render_page
-from redbroker.console.search.fields import build_field_pattern
-from redbroker.console.search.matching import Pattern, build_pattern
 from redbroker.console.search.query import UNKNOWN_OFFSET, Query
-from redbroker.console.search.scanning import Match, Scan
-from redbroker.console.values import display_bytes
+from redbroker.console.search.scanning import Scan
 from redbroker.engine.health.status import COUNT_CALLS_MAX
 from redbroker.engine.log.log import Bounds, Read, ReadResult
 
@@ -31,7 +30,6 @@ if TYPE_CHECKING:
 
     from redbroker.console.context import Console
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.wire.records import Record
 
 
 ROWS = 50
@@ -49,11 +47,9 @@ LIVE_COLLECT_S = 0.5
 class ListPart(NamedTuple):
     """What one request adds to a list of messages, and how the list continues."""
 
-    matches: list[Match]
+    rows: list[Row]
     registry_problem: str
     """Why some schemas could not be loaded, or an empty string."""
-    preview: Callable[[Record, str], str]
-    """Returns one line of the "key" or "value" of a record, near the match."""
     next_url: str
     """Empty at the end of the list."""
     continues: bool
@@ -108,6 +104,7 @@ async def show_messages(request: Request) -> Response:
         part=part,
         query_error=query_error,
         partitions_max=PARTITIONS_MAX,
+        columns_max=COLUMNS_MAX,
         applications=list(await load_visible_applications(request, topic.name)),
         may_send=user.may_change(Permission.WRITE_TOPIC, topic.name),
     )
@@ -121,7 +118,7 @@ async def _read_part(console: Console, topic: Topic, query: Query) -> ListPart:
     requests to poll for the messages that have arrived since the one before.
     """
     began_s = time.monotonic()
-    search_pattern = _build_search_pattern(console, query)
+    search_pattern = query.build_pattern(console)
     if query.partition is not None and not 0 <= query.partition < topic.partitions:
         raise UsageError(topic.partition_error(query.partition))
     partitions = range(topic.partitions) if query.partition is None else [query.partition]
@@ -164,14 +161,9 @@ async def _read_part(console: Console, topic: Topic, query: Query) -> ListPart:
     unstable_ranges = [(partition, ends[partition], bound.high_watermark) for partition, bound in bounds.items()]
     unstable_counts = await count_records_in_ranges(console.engine, topic, unstable_ranges, COUNT_CALLS_MAX)
 
-    def preview(record: Record, part: str) -> str:
-        data = console.decode_for_row(record, part) or b""
-        return display_bytes(data).preview_at(search_pattern.locate(data))
-
     return ListPart(
-        matches=scanned.matches,
+        rows=build_rows(console, scanned.matches, query.columns, search_pattern.locate),
         registry_problem=registry_problem,
-        preview=preview,
         next_url=next_query.build_url(topic) if scanned.unread_count or query.live else "",
         continues=query.live or bool(scanned.unread_count and scanned.read_count and not is_page_full),
         new_only=new_only,
@@ -184,12 +176,6 @@ async def _read_part(console: Console, topic: Topic, query: Query) -> ListPart:
         match_count=match_count,
         seconds=elapsed_ms / 1_000,
     )
-
-
-def _build_search_pattern(console: Console, query: Query) -> Pattern:
-    if query.by == "field":
-        return build_field_pattern(console, query.field, query.q, ignore_case=not query.case)
-    return build_pattern(query.q, query.by, ignore_case=not query.case)
 
 
 async def _limit_to_end_time(

@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from decimal import Decimal
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 import orjson
@@ -31,22 +32,63 @@ EXACT_DECODER = json.JSONDecoder(parse_int=Decimal, parse_float=Decimal, parse_c
 PARSE_ERRORS = (ValueError, ArithmeticError, RecursionError)
 
 
+class FieldPath:
+    """A path to fields of JSON, such as `customer.city` or `items[0].sku`."""
+
+    def __init__(self, typed: str) -> None:
+        # `items[0]` becomes `items.0`. `items[]` and `items[*]` become `items`.
+        dotted = INDEX.sub(lambda index: f".{index[1]}" if index[1] else "", typed.strip())
+        self.text = dotted.removeprefix("$.").removeprefix(".")
+        self.names = self.text.split(".")
+
+    @cached_property
+    def _keys(self) -> list[dict[str, int]]:
+        """For each index in `names`, the JSON keys that can match from there on, each with the index after it.
+
+        A key may contain dots, so it can cover several names. For the path `a.b`, the first is `{"a": 1, "a.b": 2}`.
+        """
+        count = len(self.names)
+        return [
+            {".".join(self.names[start:end]): end for end in range(start + 1, count + 1)} for start in range(count + 1)
+        ]
+
+    def find(self, value: Any, *, with_elements: bool = False) -> Iterator[Any]:
+        """Yield each value that parsed JSON has at this path. With `with_elements`, a list is followed by its elements.
+
+        In a list on the way, a numeric name selects one element. Otherwise, the path continues in each, in their order.
+        """
+        names = self.names
+        keys = self._keys
+        stack = [(value, 0)]  # values to visit, each with how many names of the path lead to it
+        while stack:
+            value, depth = stack.pop()
+            if depth == len(names):
+                yield value
+                if not with_elements:
+                    continue
+            if isinstance(value, dict):
+                stack += [(value[key], end) for key, end in keys[depth].items() if key in value]
+            elif isinstance(value, list):
+                if depth < len(names) and names[depth].isdecimal():
+                    index = int(names[depth])
+                    if index < len(value):
+                        stack.append((value[index], depth + 1))
+                else:
+                    stack += [(element, depth) for element in reversed(value)]
+
+
 def build_field_pattern(console: Console, field: str, search_term: str, *, ignore_case: bool = True) -> Pattern:
     """Return a pattern for the values whose `field` equals the search term; without a term, all that have the field.
 
     `field` is a path such as `customer.city` or `items[0].sku`. Raise `UsageError` if it is empty or too long.
     """
-    # `items[0]` becomes `items.0`. `items[]` and `items[*]` become `items`.
-    path = INDEX.sub(lambda index: f".{index[1]}" if index[1] else "", field.strip())
-    path = path.removeprefix("$.").removeprefix(".")
-    if not path:
+    path = FieldPath(field)
+    if not path.text:
         raise UsageError("The field has no name; fix: enter one, for example customer.city.")
-    if len(path) > NAME_CHARS_MAX or len(search_term) > CHARS_MAX:
+    if len(path.text) > NAME_CHARS_MAX or len(search_term) > CHARS_MAX:
         raise UsageError(f"A field has at most {NAME_CHARS_MAX} characters, and its content {CHARS_MAX:,}.")
     schemas = console.schemas
-    names = path.split(".")
     expected = _parse_search_term(search_term)
-    keys = [_list_possible_keys(names, start) for start in range(len(names) + 1)]
     is_match = _build_comparison(search_term, expected, str.lower if ignore_case else str)
 
     def matches(record: Record) -> bool:
@@ -55,7 +97,7 @@ def build_field_pattern(console: Console, field: str, search_term: str, *, ignor
             value = _parse_value(decoded.json if decoded else check_json(record.value or b""), expected)
         except PARSE_ERRORS:
             return False
-        return any(map(is_match, find_values_at_path(value, names, keys)))
+        return any(map(is_match, path.find(value, with_elements=True)))
 
     async def prepare(records: Iterable[Record]) -> None:
         # Only values are searched, so do not load the schemas of the keys.
@@ -68,44 +110,11 @@ def build_field_pattern(console: Console, field: str, search_term: str, *, ignor
     if not schemas.is_on and isinstance(expected, str) and UNESCAPED_STRING.fullmatch(expected):
         find = build_pattern(rf"{re.escape(expected)}|\\u", "regex", ignore_case=ignore_case).find
     # The preview of a match begins near the last key of the path.
-    last_name = next((name for name in reversed(names) if not name.isdecimal()), "")
+    last_name = next((name for name in reversed(path.names) if not name.isdecimal()), "")
     quoted_name = orjson.dumps(last_name)
     return Pattern(
         find, matches, locate=lambda data: data.find(quoted_name), prepare=prepare if schemas.is_on else None
     )
-
-
-def _list_possible_keys(names: list[str], start: int) -> dict[str, int]:
-    """Return the JSON keys that can match a path from `names[start]` on, each with the index of the name after it.
-
-    A key may contain dots, so it can cover several names. For the names `["a", "b"]` and start 0, the result is `{"a":
-    1, "a.b": 2}`.
-    """
-    return {".".join(names[start:end]): end for end in range(start + 1, len(names) + 1)}
-
-
-def find_values_at_path(value: Any, names: list[str], keys: list[dict[str, int]]) -> Iterator[Any]:
-    """Yield each value that parsed JSON has at a path. `names` is the path, split at its dots.
-
-    In a list, a numeric name selects one element. Otherwise, the path continues in each element.
-
-    A JSON key may itself contain dots, and so cover several names. Therefore, `keys[i]` maps each key that can match
-    from `names[i]` on to the index of the next name: for the path `a.b`, `keys[0]` is `{"a": 1, "a.b": 2}`.
-    """
-    stack = [(value, 0)]  # values to visit, each with how many names of the path lead to it
-    while stack:
-        value, depth = stack.pop()
-        if depth == len(names):
-            yield value
-        if isinstance(value, dict):
-            stack += [(value[key], end) for key, end in keys[depth].items() if key in value]
-        elif isinstance(value, list):
-            if depth < len(names) and names[depth].isdecimal():
-                index = int(names[depth])
-                if index < len(value):
-                    stack.append((value[index], depth + 1))
-            else:
-                stack += [(element, depth) for element in value]
 
 
 def _parse_value(data: bytes, expected: Any) -> Any:

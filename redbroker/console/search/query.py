@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any
@@ -11,13 +11,20 @@ from urllib.parse import urlencode
 
 from redbroker.admin.moments import parse_time_ms
 from redbroker.base.errors import UsageError
+from redbroker.console.columns import Columns
+from redbroker.console.search.fields import build_field_pattern
+from redbroker.console.search.matching import Pattern, build_pattern
 
 if TYPE_CHECKING:
+    from starlette.datastructures import QueryParams
+
+    from redbroker.console.context import Console
     from redbroker.engine.metadata.topic import Topic
 
 
 UNKNOWN_OFFSET = -1
 """The next offset of a partition that could not be read yet. Its list begins when it can."""
+NO_COLUMNS = Columns()
 
 
 @dataclass(frozen=True)
@@ -46,6 +53,7 @@ class Query:
     """The field of JSON values that must equal `q`, if `by` is `field`."""
     until: str = ""
     """The time before which the list ends, in UTC as ISO 8601; empty without one."""
+    columns: Columns = NO_COLUMNS
 
     @property
     def is_search(self) -> bool:
@@ -53,8 +61,8 @@ class Query:
         return bool(self.q or self.field)
 
     @classmethod
-    def parse(cls, params: Mapping[str, str]) -> Query:
-        """Read the parameters of a URL. Raises `UsageError` if a number or the end time is wrong."""
+    def parse(cls, params: QueryParams) -> Query:
+        """Read the parameters of a URL. Raises `UsageError` if a number, the end time or a column is wrong."""
         live = bool(params.get("live"))
         start = "end" if live else params.get("from") or "end"  # a live view adds new messages at the top
         # The form sends the kind of start in `from`, and its value in a second field. `Position` takes a time as
@@ -66,6 +74,7 @@ class Query:
             start = f"@{_add_utc_zone(moment)}" if moment else "end"
         by = params.get("by") or "text"
         until = _parse_end_time(params["until"]) if params.get("until") and not live else ""
+        columns = Columns.parse(params.getlist("column"))
         try:
             offsets = params["at"].split(".") if params.get("at") else []
             return cls(
@@ -81,9 +90,16 @@ class Query:
                 elapsed_ms=_parse_number(params.get("ms") or "0"),
                 field=params.get("field", "") if by == "field" else "",
                 until=until,
+                columns=columns,
             )
         except ValueError as error:
             raise UsageError(f"The address of this page has a wrong number: {error}.") from None
+
+    def build_pattern(self, console: Console) -> Pattern:
+        """Return what the list searches for. Raise `UsageError` if the search is wrong."""
+        if self.by == "field":
+            return build_field_pattern(console, self.field, self.q, ignore_case=not self.case)
+        return build_pattern(self.q, self.by, ignore_case=not self.case)
 
     def get_positions(self, partitions: Sequence[int]) -> dict[int, int]:
         """Return the offset at which the list continues in each partition, without the partitions where it is unknown.
@@ -115,9 +131,10 @@ class Query:
             "read": str(query.read_count or ""),
             "found": str(query.match_count or ""),
             "ms": str(query.elapsed_ms or ""),
+            "column": query.columns.parameters,
         }
         non_empty = {name: value for name, value in parameters.items() if value}
-        return f"/topics/{topic.name}" + (f"?{urlencode(non_empty)}" if non_empty else "")
+        return f"/topics/{topic.name}" + (f"?{urlencode(non_empty, doseq=True)}" if non_empty else "")
 
 
 def _add_utc_zone(moment: str) -> str:

@@ -27,9 +27,9 @@ function focusField(event, ...selectors) {  // the first that finds a field
   field.select();
 }
 
-// Focus the first link of the next or previous table row.
+// Focus the first link of the next or previous table row, or the button that opens it in place.
 function moveFocus(step) {
-  const links = [...document.querySelectorAll("main tbody tr")].map((row) => row.querySelector("a")).filter(Boolean);
+  const links = [...document.querySelectorAll("main tbody tr")].map((row) => row.querySelector("a, [aria-expanded]")).filter(Boolean);
   const row = document.activeElement.closest("tr");
   const currentIndex = links.findIndex((link) => link.closest("tr") === row);
   const lastIndex = links.length - 1;
@@ -132,12 +132,6 @@ document.addEventListener("click", ({ target }) => {
 document.addEventListener("htmx:config:request", (event) => {  // the click may come between two requests
   const { id } = event.detail.ctx.sourceElement;
   if (id && document.querySelector(`[data-stop="${CSS.escape(id)}"][data-stopped]`)) event.preventDefault();
-});
-
-// A live view keeps its newest rows.
-const ROWS_MAX = 500;
-document.addEventListener("htmx:after:swap", () => {
-  for (const row of document.querySelectorAll(`#rows > tr:nth-child(n + ${ROWS_MAX + 1})`)) row.remove();
 });
 
 // A double click sends a form once.
