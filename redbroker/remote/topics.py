@@ -214,8 +214,10 @@ class RemoteTopics:
                 for name in self._topics.keys() - listed_names - self._names_in_use:
                     self._remove(name)
                 # The list omits topics that this login may not see. So ask by name for missing topics that are in use.
-                entries += await self._read_metadata(self._choose_names_to_read() - listed_names)
-                await self._update(entries)
+                # Nor does it say whose configs this login may read.
+                names = self._choose_names_to_read() | {entry.name for entry in entries if self._needs_configs(entry)}
+                other_entries = [entry for entry in entries if entry.name not in names]
+                await self._update(other_entries + await self._read_metadata(names))
                 self.is_listed = True
                 self._listed_s = began_s
                 self._refreshed_s = began_s
@@ -281,10 +283,13 @@ class RemoteTopics:
     async def _read_metadata(self, names: Collection[str] | None, *, create: bool = False) -> list[Any]:
         """Return the entries of these topics in a Metadata response.
 
-        With None, return all but Kafka's internal topics.
+        With None, return all but Kafka's internal topics, and without the permissions of this login, which cost the
+        broker time for each topic.
         """
         topics = None if names is None else [{"name": name} for name in names]
-        response = await self._brokers.load_metadata(topics=topics, allow_auto_topic_creation=create)
+        response = await self._brokers.load_metadata(
+            topics=topics, allow_auto_topic_creation=create, include_topic_authorized_operations=bool(names)
+        )
         return [entry for entry in response.topics if names or not entry.is_internal]
 
     async def _update(self, entries: Sequence[Any]) -> None:
@@ -293,13 +298,7 @@ class RemoteTopics:
         A topic that does not exist is removed, and one that this login may not see is noted in `refused`. After any
         other error, which may be temporary, the cached topic stays as it is.
         """
-        existing = [entry for entry in entries if not entry.error_code]
-        names_to_describe = [
-            entry.name
-            for entry in existing
-            if entry.name in self._names_in_use or entry.topic_id not in self._cached_by_id
-        ]
-        configs = await self._read_configs(names_to_describe)
+        configs = await self._read_configs([entry for entry in entries if self._needs_configs(entry)])
         for entry in entries:
             self.refused.pop(entry.name, None)
             if not entry.error_code:
@@ -310,13 +309,23 @@ class RemoteTopics:
                 self._remove(entry.name)
                 self._forget_if_unused(entry.name)
 
-    async def _read_configs(self, names: Sequence[str]) -> dict[str, TopicConfigs]:
-        """Read the configs of these topics from a broker, and return them by topic name.
+    def _needs_configs(self, entry: Any) -> bool:
+        """Return whether the topic of a Metadata response exists, and is new or in use."""
+        return not entry.error_code and (entry.name in self._names_in_use or entry.topic_id not in self._cached_by_id)
+
+    async def _read_configs(self, entries: Sequence[Any]) -> dict[str, TopicConfigs]:
+        """Read the configs of these topics of a Metadata response from a broker, and return them by topic name.
 
         If this login may not read a topic's configs, it gets the placeholder `HIDDEN_CONFIGS` as its defaults. A topic
         with any other error is left out.
         """
         configs: dict[str, TopicConfigs] = {}
+        names = []
+        for entry in entries:
+            if _hides_configs(entry):  # do not ask: brokers log each denied request, and an alert counts them
+                configs[entry.name] = TopicConfigs(overrides={}, defaults=HIDDEN_CONFIGS)
+            else:
+                names.append(entry.name)
         for chunk in split_into_chunks(names, DESCRIBED_AT_ONCE):
             resources = [
                 {"resource_type": TOPIC_RESOURCE_TYPE, "resource_name": name, "configuration_keys": None}
@@ -513,6 +522,13 @@ class RemoteTopics:
             if is_ready or time.monotonic() > deadline_s:
                 return topic
             await backoff.sleep()
+
+
+def _hides_configs(entry: Any) -> bool:
+    """Return whether the entry of a topic in a Metadata response says that this login may not read its configs."""
+    operations: int = entry.topic_authorized_operations
+    is_known = operations > 0  # a broker that tells them names at least Describe
+    return is_known and not operations & (1 << Permission.DESCRIBE_CONFIGS_TOPIC.operation)
 
 
 def _log_creation(topic: Topic) -> None:
