@@ -61,7 +61,11 @@ def write_masters(
             rejects_writes.append((format_labels(node=address, reason=rejections[address]), 1))
         else:
             rejects_writes.append((format_labels(node=address), 0))
-    text.gauge("redbroker_redis_rejects_writes", "1 if the master rejects all writes, with the reason.", rejects_writes)
+    text.gauge(
+        "redbroker_redis_rejects_writes",
+        "1 if the master rejects all writes, or is so full that RedBroker rejects records, with the reason.",
+        rejects_writes,
+    )
     text.gauge(
         "redbroker_redis_answer_seconds",
         "Response time of INFO, including the time in the queue.",

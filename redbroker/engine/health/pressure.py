@@ -93,6 +93,15 @@ class Pressure:
             " `redbroker memory` shows what fills it.",
         )
 
+    def list_full_masters(self) -> list[str]:
+        """Return the masters for which a worker or an app may reject records.
+
+        That begins `MARGIN` below `memory_refuse_share`. Another process may have seen the share for a moment that
+        this one has missed, and then rejects records until the margin is free.
+        """
+        full_share = self._settings.memory_refuse_share - MARGIN
+        return [address for address, share in self.shares.items() if share >= full_share]
+
     def get_used_share(self, key: bytes) -> float:
         """Return the share of its `maxmemory` that the master of this key has used; 0.0 without a limit."""
         return self.shares.get(str(self._storage.master_of(key)), 0.0)

@@ -112,6 +112,32 @@ async def test_one_worker_exports_each_partition_and_group(valkey: Server) -> No
     assert found["redbroker_redis_up"][labels()] == 2
 
 
+@pytest.mark.parametrize(("used_share", "rejects"), [(0.9, False), (0.945, True), (0.97, True)])
+async def test_a_master_that_is_too_full_for_records_rejects_writes(used_share: float, rejects: bool) -> None:
+    """Redis itself accepts them. At 94.5 %, an app that has seen 95 % for a moment still rejects them."""
+    with Server() as master:
+        async with workers(master.url, 1) as served:
+            engine = served[0].engine
+            await engine.storage.call(b"ballast", "SETRANGE", b"ballast", 100_000_000, b"x")
+            limit = round(int(master.info("used_memory")) / used_share)
+            await engine.storage.call(b"ballast", "CONFIG", "SET", "maxmemory", limit)
+            await engine.pressure.check()
+            assert not await engine.storage.rejections()
+            while_up = await scraped(served)
+            master.kill()
+
+            async def is_down() -> bool:
+                return f'node_up{{node="{master.address}"}} 0' in (await served[0].exporter.render()).decode()
+
+            with impatient(engine.storage, 100):
+                await until(is_down)
+                while_down = (await served[0].exporter.render()).decode()
+    accepting = {labels(node=master.address): 0}
+    rejecting = {labels(node=master.address, reason="memory"): 1}
+    assert while_up["redbroker_redis_rejects_writes"] == (rejecting if rejects else accepting)
+    assert f'rejects_writes{{node="{master.address}"}} 0' in while_down, "or RedisDown would not fire"
+
+
 async def test_a_disconnected_replica_still_counts_for_acks_all() -> None:
     with Server() as master, Server("--replicaof", f"127.0.0.1 {master.port}") as replica:
         await until(lambda: "state=online" in master.info("slave0"))
