@@ -1,7 +1,8 @@
-# Three Valkey masters with one replica each, three workers, Prometheus and Grafana:
+# Three Valkey masters with one replica each, three workers, Prometheus, Alertmanager and Grafana:
 #
 #   docker compose up --build                         http://localhost:9644 is the console
 #                                                     http://localhost:3000 shows the dashboards
+#                                                     http://localhost:9190 shows the alerts
 #
 # Clients in this network (redbroker_default) connect to worker-1:9092,worker-2:9093,worker-3:9094. So do clients on
 # this machine if its hosts file has the line `127.0.0.1 worker-1 worker-2 worker-3`. Without that line, add
@@ -96,6 +97,20 @@ services:
       - prometheus:/prometheus
     ports: ["127.0.0.1:9090:9090"]
 
+  # Add your mail, chat or pager to grafana/alertmanager.yml.
+  alertmanager:
+    image: prom/alertmanager:v0.34.2
+    restart: unless-stopped
+    command:
+      - --config.file=/etc/alertmanager/alertmanager.yml
+      - --storage.path=/alertmanager
+      - --web.external-url=http://localhost:9190  # for the links in notifications
+      - --cluster.listen-address=  # it has no peers
+    volumes:
+      - ./grafana/alertmanager.yml:/etc/alertmanager/alertmanager.yml:ro
+      - alertmanager:/alertmanager
+    ports: ["127.0.0.1:9190:9093"]  # worker-2 has 9093
+
   grafana:
     image: grafana/grafana:12.4.16
     restart: unless-stopped
@@ -109,4 +124,13 @@ services:
     ports: ["127.0.0.1:3000:3000"]
     depends_on: [prometheus]
 
-volumes: {valkey-1: {}, valkey-2: {}, valkey-3: {}, valkey-4: {}, valkey-5: {}, valkey-6: {}, prometheus: {}, grafana: {}}
+volumes:
+  valkey-1: {}
+  valkey-2: {}
+  valkey-3: {}
+  valkey-4: {}
+  valkey-5: {}
+  valkey-6: {}
+  prometheus: {}
+  alertmanager: {}
+  grafana: {}

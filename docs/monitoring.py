@@ -11,7 +11,7 @@ from pathlib import Path
 from unittest.mock import MagicMock
 
 from docs.docstrings import fenced, page, prose, table
-from grafana.alerts import ALERTS
+from grafana.alerts import ALERTS, Cause
 from redbroker.app.hosting.metrics import AppMetrics
 from redbroker.metrics import Metrics
 
@@ -83,6 +83,15 @@ def appended(text: MagicMock) -> Iterator[tuple[str, str, str]]:
     return ((given[0], kind, given[1]) for kind, given, _ in text.method_calls if kind in KINDS)
 
 
+def describe_cause(cause: Cause) -> str:
+    """A link to the alert, and when it counts as the cause."""
+    conditions = [f"same `{label}`" for label in cause.same]
+    if cause.only:
+        conditions.append(f"only for `{cause.only}`")
+    link = f"[{cause.alert}](#{cause.alert.lower()})"
+    return f"{link} ({', '.join(conditions)})" if conditions else link
+
+
 def alerts_page() -> str:
     """docs/reference/alerts.md."""
     blocks = []
@@ -93,4 +102,7 @@ def alerts_page() -> str:
         runbook = f"[What to do](../guides/runbooks.md#{alert.name.lower()})"
         blocks += [f"## {alert.name}", f"{prose(summary)} {runbook}."]
         blocks += [f"Severity `{alert.severity}`, {when} this query has a result:", fenced(alert.query, "promql")]
+        if alert.causes:
+            causes = ", ".join(describe_cause(cause) for cause in alert.causes)
+            blocks.append(f"Alertmanager does not send it while one of its causes fires: {causes}.")
     return page("Alerts", "grafana/alerts.py", "These are the rules for Prometheus in `grafana/alerts.yml`.", *blocks)

@@ -79,7 +79,7 @@ def test_prometheus_accepts_the_configuration_and_the_rules() -> None:
 @pytest.mark.needs("prometheus", "promtool")
 def test_prometheus_accepts_the_examples_of_the_guide(tmp_path: Path) -> None:
     guide = (ROOT / "docs" / "guides" / "monitoring.md").read_text()
-    [configuration] = re.findall(r"```yaml\n(.*?)```", guide, re.S)
+    [configuration, _] = re.findall(r"```yaml\n(.*?)```", guide, re.S)
     queries = re.findall(r"```promql\n(.*?)```", guide, re.S)
     assert queries
     rules = [{"record": f"example{number}", "expr": query} for number, query in enumerate(queries)]
@@ -192,7 +192,7 @@ def the_metrics_of_every_alert_exist(prometheus: Prometheus) -> None:
 
 
 def no_alert_fires(prometheus: Prometheus) -> None:
-    rules = prometheus.get("rules")["groups"][0]["rules"]
+    rules = [rule for group in prometheus.get("rules")["groups"] for rule in group["rules"]]
     assert len(rules) == len(ALERTS)
     assert not [rule["name"] for rule in rules if rule["state"] == "firing" or rule["health"] == "err"]
 

@@ -30,8 +30,9 @@ bootstrap() { # packages, then the folder or archive for a Debian with them
 build() {
     rm -rf "$home/root"
     bootstrap docker.io,docker-cli,docker-buildx,docker-compose,iptables,iproute2 "$home/root"
-    # One Debian replaces the three base images that the project uses.
-    bootstrap python3-venv,python3-dev,python-is-python3,valkey-server,valkey-tools,prometheus "$home/base.tar"
+    # One Debian replaces the base images that the project uses.
+    local servers=valkey-server,valkey-tools,prometheus,prometheus-alertmanager
+    bootstrap "python3-venv,python3-dev,python-is-python3,$servers" "$home/base.tar"
 }
 
 load() { # options of `docker import`, then the image's name
@@ -58,6 +59,7 @@ up() {
     load --change 'WORKDIR /prometheus' --change 'ENTRYPOINT ["prometheus"]' \
         --change 'CMD ["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"]' \
         prom/prometheus:v3.13.5
+    load --change 'WORKDIR /alertmanager' --change 'ENTRYPOINT ["prometheus-alertmanager"]' prom/alertmanager:v0.34.2
     rm "$home/base.tar"
     touch "$home/ready"
 }

@@ -7,7 +7,7 @@ spec:
   selector: {matchLabels: {app: redbroker}}
   podMetricsEndpoints:
     - port: http
-      interval: 15s
+      interval: 5s  # so that failing writes are reported within a minute
       relabelings:
         - {targetLabel: job, replacement: redbroker}
         - {targetLabel: instance, sourceLabels: [__meta_kubernetes_pod_name]}
