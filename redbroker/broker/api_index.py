@@ -90,4 +90,5 @@ INDEX: Mapping[int, Entry] = {
     21067: Entry("store_activity", 0, 0),
     21068: Entry("check_presence", 0, 0),
     21069: Entry("continue_group", 0, 0),
+    21070: Entry("store_service_report", 0, 0),
 }

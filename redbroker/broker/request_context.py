@@ -22,6 +22,7 @@ from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, Operation, Res
 from redbroker.broker.logins.login import Login, Logins
 from redbroker.broker.quotas import Quotas
 from redbroker.broker.session import Session
+from redbroker.broker.state.client_traffic import ClientTraffic
 from redbroker.broker.state.connection_state import ConnectionState
 from redbroker.broker.state.copies import Copies
 from redbroker.broker.state.encoded_topics import EncodedTopics
@@ -79,6 +80,7 @@ class Broker:
         "reading_fetch_count",
         "settings",
         "share_sessions",
+        "traffic",
         "turns",
     )
 
@@ -95,6 +97,7 @@ class Broker:
         self.metrics = Metrics(settings.metrics_topics_max)
         self.metrics.topic_exists = engine.topics.get
         engine.topics.watch(self.metrics.note_topics_changed)
+        self.traffic = ClientTraffic(engine)
         self.leader_epochs = LeaderEpochs(engine)
         self.copies = Copies(engine)
         self.encoded_topics = EncodedTopics()

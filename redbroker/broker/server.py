@@ -145,6 +145,7 @@ class Server:
                 tasks.start_soon(self.broker.audit.store)
                 tasks.start_soon(self.broker.audit.log_command_changes, self.engine)
                 tasks.start_soon(self.broker.quotas.run)
+                tasks.start_soon(self.broker.traffic.run)
                 if has_logins:
                     tasks.start_soon(self.broker.logins.run)
                 if self.certificates is not None:

@@ -65,6 +65,10 @@ class Connection:
     clock = Clock()
     api = "sdk"
     """How the audit log names this way to change something."""
+    _is_on_map = True
+    """Whether the producers of the SDK that use it report for the map of services."""
+    _service_name: str | None = None
+    """The name of the app that uses it."""
     logs_risks = True
     """Whether it logs what can be lost with the settings of the Redis servers."""
 

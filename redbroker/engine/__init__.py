@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.offsets import Offsets
     from redbroker.engine.groups.presence import Presence
     from redbroker.engine.groups.renames import Rename, Renames
+    from redbroker.engine.groups.service_reports import ServiceReport
     from redbroker.engine.groups.share_offsets import ShareOffsets
     from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.health.status import ClusterStatus
@@ -152,6 +153,12 @@ class Engine:
     async def store_group_reports(self, group: str, part: GroupPart, reports: Mapping[str, bytes]) -> None:
         """Store reports for operators, by name. An empty report deletes that name. Raises KafkaError."""
         await self.activity.store(group, part, reports)
+
+    async def store_service_report(self, report_id: str, report: ServiceReport) -> None:
+        """Store what this process writes and reads, for the map of services. Raises KafkaError."""
+        from redbroker.engine.groups.service_reports import store_report
+
+        await store_report(self.activity, report_id, report)
 
     # The parts are imported when an engine opens: importing its name stays cheap.
 

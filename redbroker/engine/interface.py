@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.offsets import Commit, Committed
     from redbroker.engine.groups.pauses import Pauses
     from redbroker.engine.groups.renames import Rename
+    from redbroker.engine.groups.service_reports import ServiceReport
     from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Read, ReadResult
     from redbroker.engine.log.lost_writes import LostWrites
     from redbroker.engine.metadata.topic import Topic
@@ -225,6 +226,7 @@ class ClientEngine(Protocol):
     async def hidden_retries(self, topic: str, group: str) -> list[str]: ...
     async def load_renames(self) -> list[Rename]: ...
     async def store_group_reports(self, group: str, part: GroupPart, reports: Mapping[str, bytes]) -> None: ...
+    async def store_service_report(self, report_id: str, report: ServiceReport) -> None: ...
 
 
 def require_redis(engine: ClientEngine) -> Engine:

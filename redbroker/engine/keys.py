@@ -208,6 +208,7 @@ Cluster: rb:{meta}:…
                             tokens   "<ms> <token> …": time of the last change, and the newest tokens of the owner of
                                      the bucket (engine/tier/owner.py), the newest one first
                             recovery time when `redbroker tier recover` ended, or "unfinished <cluster id>"
+                            claimed  time when this cluster has last made itself the owner of the bucket
                             used     exists if the bucket has had a token
                             run      `run_id` of the Redis server that may replace the token
                             silent   "<ms> <token>": since when another server has seen the same token

@@ -13,6 +13,7 @@ import orjson
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.units import format_count
+from redbroker.engine.groups.service_reports import ServiceReport, encode_report
 from redbroker.engine.lifetime import Lifetime
 from redbroker.engine.log.lost_writes import LostWrites
 from redbroker.remote.appends import RemoteProducerIds
@@ -60,6 +61,7 @@ APIS = (
     "list_groups",
     "report",
     "store_activity",
+    "store_service_report",
     "call_queues",
     "lock_jobs",
     "wait_for_result",
@@ -149,6 +151,12 @@ class RemoteEngine:
             reports=[{"name": name, "text": text} for name, text in reports.items()],
         )
         self.brokers.check(response, (Permission.READ_GROUP, group))
+
+    async def store_service_report(self, report_id: str, report: ServiceReport) -> None:
+        """Store what this process writes and reads. Kafka and workers of 0.9 store nothing. Raises KafkaError."""
+        if self.brokers.has_api("store_service_report"):
+            response = await self.brokers.ask("store_service_report", id=report_id, text=encode_report(report))
+            self.brokers.check(response)
 
     async def hidden_retries(self, topic: str, group: str) -> list[str]:
         """Return a warning for each topic with retries of this group that this login may not read.

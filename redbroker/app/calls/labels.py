@@ -5,15 +5,12 @@ from __future__ import annotations
 import inspect
 import os
 import socket
-from collections.abc import Callable, Iterable, Mapping
-from pathlib import Path
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from redbroker.base.callables import unwrap_layers
+from redbroker.base.client_names import UNNAMED, find_module_name
 from redbroker.machines.member_label import MemberLabel, build_label
-
-UNNAMED = "python"
-"""The name of a program that has no file, as with `python -c`."""
 
 
 def find_calling_module() -> str:
@@ -22,17 +19,6 @@ def find_calling_module() -> str:
     if frame is None or frame.f_back is None or frame.f_back.f_back is None:
         return UNNAMED
     return find_module_name(frame.f_back.f_back.f_globals)
-
-
-def find_module_name(module_globals: Mapping[str, Any]) -> str:
-    """Return the name of a module. For the main program, that is the name after `python -m`, or that of its file."""
-    name = module_globals.get("__name__", "__main__")
-    if name not in ("__main__", "__mp_main__"):  # a child of `multiprocessing` has the second
-        return str(name)
-    spec = module_globals.get("__spec__")
-    if spec is not None:
-        return str(spec.name).removesuffix(".__main__")
-    return Path(module_globals.get("__file__") or UNNAMED).stem
 
 
 def format_function_names(functions: Iterable[Callable[..., Any]]) -> str:

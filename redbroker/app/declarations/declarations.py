@@ -6,9 +6,9 @@ from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.calls.hooks import Hooks
-from redbroker.app.calls.labels import UNNAMED
 from redbroker.app.sending.sender import Sender
 from redbroker.app.values.encoding import as_bytes, cached_serializer, encode_parts, undeclared_serdes
+from redbroker.base.client_names import UNNAMED
 from redbroker.client.errors import UndeclaredTypeError
 from redbroker.settings.config import SettingsError
 from redbroker.streams.topology import Topology

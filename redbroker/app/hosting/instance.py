@@ -24,6 +24,7 @@ from redbroker.app.declarations.typed_topic import DRAIN_S
 from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.app.hosting.restarts import RestartableRunner, wait_for_positions
+from redbroker.app.hosting.service_counters import ServiceCounters
 from redbroker.app.hosting.stalls import StallWatch
 from redbroker.app.hosting.storage_outage import StorageOutage
 from redbroker.app.hosting.waiting_health import describe_waiting_runners
@@ -325,6 +326,9 @@ class Instance:
             await wait_for(lambda: stack.enter_async_context(self.connection))
         self.producer = Producer(self.connection, **declared.config.explicit_settings_for(ProducerConfig))
         await wait_for(self.producer.__aenter__)
+        self.connection._service_name = self.service_name
+        self._counters = ServiceCounters(self.service_name, sender, self.producer)
+        self.producer._reporter.read_counters = lambda: self._counters.read(self.runners)
         stack.callback(setattr, sender, "instance", None)
         if declared.unsent_jobs is not None:
             declared.unsent_jobs.start()

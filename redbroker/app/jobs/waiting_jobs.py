@@ -109,6 +109,7 @@ class WaitingJobs:
         try:
             location = await self._new_jobs.send(destination, job, len(batch))
             if location.id == id:
+                self._sender.waiting_job_counts[record.topic] += 1
                 if origin is not None:
                     await self.register(id, origin, location, digest=digest)
             elif location.id in self._unregistered:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -86,6 +87,8 @@ class Sender:
         """None while the app cannot send."""
         self.late_start: LateStart | None = None
         """Is set while an app with an outbox runs, but has not connected and prepared its topics."""
+        self.waiting_job_counts = Counter[str]()
+        """The delayed and unique jobs that were stored, by topic. They do not pass the producer."""
         self.relayed_ids: set[bytes] = set()
         """The `outbox-id` of each event that the relay is sending. If that fails, the event stays in the outbox."""
 

@@ -38,12 +38,14 @@ from redbroker.client.consumer.health import measure_oldest_s
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import load_opentelemetry
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
+from redbroker.engine.groups.service_reports import Flow
 from redbroker.engine.interface import require_redis
 from redbroker.engine.streams.stored_task import LOST
 from redbroker.streams.batch_size import Turns
 from redbroker.streams.continuation import check_partition
 from redbroker.streams.counts import COMMITS, Counts
 from redbroker.streams.nodes import Subtopology
+from redbroker.streams.outputs.delivery import SENT
 from redbroker.streams.shape_warnings import list_shape_warnings
 from redbroker.streams.stores.cache import CacheLimit
 from redbroker.streams.tasks.inputs import LIVE_MS
@@ -162,6 +164,17 @@ class StreamRunner(Runner, RebalanceListener):
     def commit_count(self) -> int:
         """How many commits the tasks of this process have stored."""
         return self._counts[COMMITS]
+
+    def count_records(self) -> list[tuple[Flow, int]]:
+        """Return the records that this process has read from each source, and stored in each topic, for the map."""
+        written = {node.topic: 0 for node in self._topology.nodes if node.operation == "sink" and node.topic}
+        written |= {topic: count for (topic, event), count in self._counts.items() if event == SENT}
+        counts = [(Flow(topic), count) for topic, count in written.items() if topic not in self._topology.internal]
+        for topic, source in self._topology.sources.items():
+            if not source.internal:
+                flow = Flow(topic, self.application_id, source.dlq or "")
+                counts.append((flow, self._counts[source.node.name, "records"]))
+        return counts
 
     def health(self) -> dict[str, Any]:
         """Return the state, lag and counts of this process, without a request to Redis.

@@ -71,6 +71,8 @@ JOBS_KEY = re.compile(rb"\{(.+):\d+\}:(log|delayed|schedule_times)$")
 class MemoryConnection(Connection):
     """A connection whose engine stores everything in this process. It has the app's settings and the test's clock."""
 
+    _is_on_map = False
+
     def __init__(self, clock: ManualClock, settings: Settings) -> None:
         super().__init__("embedded:")
         self.settings = settings.model_copy(update={"replicas": None, "min_insync_replicas": None})

@@ -115,6 +115,7 @@ async def api_versions(request: Any, ctx: RequestContext) -> bytes:
     check_destination(request.cluster_id, request.node_id, ctx)
     levels = ctx.engine.workers.levels()
     is_own_client = request.client_software_name == OWN_SOFTWARE
+    ctx.connection.is_sdk = is_own_client
     return encode_response(ctx.version, levels, include_own_apis=is_own_client)
 
 

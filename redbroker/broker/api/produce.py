@@ -230,11 +230,14 @@ async def find_all_topics(request: Any, ctx: RequestContext, *, by_id: bool) -> 
 def write_outcomes(
     appends: list[Append], outcomes: list[Appended | KafkaError], results: list[Any], now_ms: int, ctx: RequestContext
 ) -> int:
-    """Write the offsets or the error of each append into its result, and count new batches for the metrics.
+    """Write the offsets or the error of each append into its result, and count new batches for metrics and the map.
 
     Return the first error code, or 0 if all appends have succeeded.
     """
     metrics = ctx.broker.metrics
+    written = ctx.connection.written
+    if written is None:
+        written = ctx.broker.traffic.begin_writing(ctx.connection, ctx.session.principal, ctx.client_id)
     first_error_code = 0
     for append, result, outcome in zip(appends, results, outcomes, strict=True):
         if isinstance(outcome, KafkaError):
@@ -247,6 +250,7 @@ def write_outcomes(
             # For speed, `get_topic_stats` is only called for a topic that has no entry yet.
             stats = metrics.topics[name] if name in metrics.topics else metrics.get_topic_stats(name)
             stats.count_appended(append.header.count, len(append.batch))
+            written[name] += append.header.count
         result.base_offset = outcome.base_offset
         result.log_start_offset = outcome.log_start_offset
         if append.topic.log_append_time:

@@ -151,7 +151,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._unstarted_slots: deque[RequestSlot] = deque()  # the last of `_slots`: they wait for earlier responses
         self._state = ConnectionState()
         self._waiting_frames: deque[Frame | CloseConnection] = deque()
-        self._learned = LearnedRequests(broker)
+        self._learned = LearnedRequests(broker, self._state)
         self._transport: asyncio.Transport = cast("asyncio.Transport", None)
         self._is_reading = True
         self._write_paused = False

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from redbroker.broker.request_context import Broker
     from redbroker.broker.session import Session
     from redbroker.broker.state.append_order import AppendOrder
+    from redbroker.broker.state.connection_state import ConnectionState
 
 
 PRODUCES_MAX = 8
@@ -52,10 +53,11 @@ class LearnedRequests:
     bytes that must be equal. `repeat_count` counts the requests that were recognised as repetitions.
     """
 
-    __slots__ = ("_broker", "_learned_count", "produces", "repeat_count")
+    __slots__ = ("_broker", "_connection", "_learned_count", "produces", "repeat_count")
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: Broker, connection: ConnectionState) -> None:
         self._broker = broker
+        self._connection = connection
         self._learned_count = 0
         self.produces: dict[bytes, RepeatedProduce] = {}
         self.repeat_count = 0
@@ -90,9 +92,10 @@ class LearnedRequests:
         if the client has rarely repeated the requests that were remembered so far.
         """
         learned_count_max = PRODUCES_MAX + self.repeat_count // REPEATS_PER_LEARNED_REQUEST
-        if self._learned_count > learned_count_max:
+        written = self._connection.written  # None until a request has reached the log
+        if self._learned_count > learned_count_max or written is None:
             return
-        produce = learn_produce(self._broker, request, session)
+        produce = learn_produce(self._broker, request, session, written)
         if produce is None:
             return
         self._learned_count += 1

@@ -116,6 +116,7 @@ class RepeatedProduce:
         "_pattern",
         "_request",
         "_topic_data",
+        "_written",
         "acks",
         "log",
         "partition",
@@ -124,11 +125,14 @@ class RepeatedProduce:
         "topic",
     )
 
-    def __init__(self, broker: Broker, request: Request, topic: Topic, frame: bytes, size_position: int) -> None:
+    def __init__(
+        self, broker: Broker, request: Request, topic: Topic, frame: bytes, size_position: int, written: dict[str, int]
+    ) -> None:
         """Build the patterns for later requests and their responses from a decoded request and its `frame`.
 
-        `size_position` is where the size field of the batch begins in the frame.
+        `size_position` is where the size field of the batch begins in the frame. `written` is that of the connection.
         """
+        self._written = written
         self.topic = topic
         self.log = broker.engine.log
         self.acks = request.body.acks
@@ -196,6 +200,7 @@ class RepeatedProduce:
         if offsets:  # all batches were appended, so the responses differ only in their correlation ids and offsets
             nbytes = sum(map(len, repeats.batches))
             metrics.get_topic_stats(self.topic.name).count_appended(repeats.record_count, nbytes, repeats.request_count)
+            self._written[self.topic.name] += repeats.record_count
             request_stats.count_requests(ErrorCode.NONE, seconds, repeats.request_count)
             responses = compiled.encode_responses(
                 self._bytes_before_offsets,
@@ -215,7 +220,9 @@ class RepeatedProduce:
             else:
                 request_stats.count_requests(ErrorCode.NONE, seconds)
                 if not outcome.duplicate:
-                    metrics.get_topic_stats(self.topic.name).count_appended(read_header(batch).count, len(batch))
+                    record_count = read_header(batch).count
+                    metrics.get_topic_stats(self.topic.name).count_appended(record_count, len(batch))
+                    self._written[self.topic.name] += record_count
         return segments
 
     def _encode_one_response(self, correlation_id: int, outcome: Appended | KafkaError) -> list[Any]:
@@ -236,7 +243,9 @@ class RepeatedProduce:
         return encode_response(self._request, Response([topic_result]))
 
 
-def learn_produce(broker: Broker, request: Request, session: Session) -> RepeatedProduce | None:
+def learn_produce(
+    broker: Broker, request: Request, session: Session, written: dict[str, int]
+) -> RepeatedProduce | None:
     """Return a pattern that recognises later requests like this answered Produce request, or None if it is unfit.
 
     Requests that match the pattern are appended without being decoded. That works only for a single partition, with
@@ -274,7 +283,7 @@ def learn_produce(broker: Broker, request: Request, session: Session) -> Repeate
     size_position = _find_size_position(len(frame), len(records), flexible=request.codec.flexible)
     if size_position > HEADER_BYTES_MAX or not broker.authorizer.allows(session, WRITE_TOPIC, topic.name):
         return None
-    return RepeatedProduce(broker, request, topic, frame, size_position)
+    return RepeatedProduce(broker, request, topic, frame, size_position, written)
 
 
 def _find_size_position(frame_bytes: int, batch_bytes: int, *, flexible: bool) -> int:

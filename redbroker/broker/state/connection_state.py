@@ -13,7 +13,16 @@ KNOWN_TRANSACTIONS_MAX = 1_000
 class ConnectionState:
     """What the handlers keep for one connection between its requests."""
 
-    __slots__ = ("append_order", "is_lost", "job_readers", "known_transactions", "on_end", "present_members")
+    __slots__ = (
+        "append_order",
+        "is_lost",
+        "is_sdk",
+        "job_readers",
+        "known_transactions",
+        "on_end",
+        "present_members",
+        "written",
+    )
 
     def __init__(self) -> None:
         self.append_order = AppendOrder()
@@ -26,6 +35,9 @@ class ConnectionState:
         self.present_members: PresentMembers | None = None
         """The members that are absent as soon as the client closes this connection."""
         self.is_lost = False
+        self.is_sdk = False
+        self.written: dict[str, int] | None = None
+        """The records of its client by topic, for `ClientTraffic`. It is set by the first Produce request."""
 
     def remember_transaction(self, transactional_id: str, transaction_number: int) -> None:
         """Remember that the client knows this transaction of a transactional id.

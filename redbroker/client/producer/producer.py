@@ -11,12 +11,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
+import socket
+import sys
 from collections.abc import Mapping
 from time import time_ns
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NoReturn, Unpack
 from uuid import uuid4
 
+from redbroker.base.client_names import find_module_name, name_kafka_client
 from redbroker.base.durations import Duration, parse_wait_s
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
@@ -33,6 +37,8 @@ from redbroker.client.producer.transactions import EncodedRecord, Transaction, T
 from redbroker.client.producer.validation import RECORD_OVERHEAD_BYTES, encode_record, measure_headers
 from redbroker.client.tracing import OpenTelemetry, load_opentelemetry, make_trace_headers, merge_headers
 from redbroker.client.types import EncodedHeaders, Headers, Sent
+from redbroker.engine.groups.service_reporter import Counters, ServiceReporter
+from redbroker.engine.groups.service_reports import Flow
 
 if TYPE_CHECKING:
     from redbroker.client.keywords import ProducerSettings
@@ -99,6 +105,9 @@ class Producer:
         self._unwatch = engine.topics.watch(self._mark_topics_outdated)
         self._send_lock = asyncio.Lock()  # held by the first call of `send` that waits for buffer space
         self._tracing = load_opentelemetry()
+        self._reporter = ServiceReporter(engine.store_service_report, self._read_counters)
+        if self._connection.api == "sdk" and self._connection._is_on_map:
+            self._reporter.start()
         self._closed = False
         return self
 
@@ -133,7 +142,8 @@ class Producer:
             error = KafkaError(ErrorCode.REQUEST_TIMED_OUT, "The producer was closed before the record was stored.")
             for topics in (self._topics, *self._sessions.topics):
                 topics.fail_unstored_records(error)
-            await stack.aclose()
+            async with stack:
+                await self._reporter.stop()
 
     # --- sending -----------------------------------------------------------------------------------------------
 
@@ -366,6 +376,19 @@ class Producer:
         return dict(self._state.sent), dict(self._state.failed)
 
     # --- inside ------------------------------------------------------------------------------------------------
+
+    def _count_writes(self) -> dict[Flow, int]:
+        """Return the stored records of each topic. One that has only rejected records has 0."""
+        return {Flow(topic): self._state.sent[topic] for topic in {*self._state.sent, *self._state.failed}}
+
+    def _read_counters(self) -> Counters | None:
+        """Return what this producer reports for the map of services. An app replaces that with its own counters."""
+        records = self._count_writes()
+        if not records:
+            return None
+        program = find_module_name(vars(sys.modules["__main__"]))
+        service = self._connection._service_name or name_kafka_client(self.config.client_id, fallback=program)
+        return Counters(service, "sdk", process=f"{socket.gethostname()}:{os.getpid()}", records=records)
 
     def _list_due_steps(self) -> list[DueStep]:
         """Return a step for each partition with records that are not stored yet, outside of transactions."""

@@ -8,6 +8,7 @@ A process of the SDK reports about itself, and a worker about its Kafka clients 
 
 from __future__ import annotations
 
+import hashlib
 import math
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -147,6 +148,17 @@ def _decode_outbox(row: Any) -> OutboxState | None:
 
 def _is_amount(value: object) -> bool:
     return isinstance(value, int | float) and math.isfinite(value) and 0 <= value <= NUMBER_MAX
+
+
+async def store_report(activity: Activity, report_id: str, report: ServiceReport, owner: str = "") -> None:
+    """Store the report of a process. `owner` is the user of the Kafka port, if it came that way. Raises KafkaError."""
+    text = encode_report(report)
+    await activity.store_cluster_report("processes", owner, report_id, text)
+    if report.can_leave_work:
+        # The processes of a service share one copy, unless they have other work.
+        work = (report.service, sorted({flow.group for flow in report.rates} - {""}), report.outbox is not None)
+        name = hashlib.sha256(repr(work).encode()).hexdigest()[:24]
+        await activity.store_cluster_report("services", owner, name, text)
 
 
 async def load_reports(activity: Activity, part: ClusterPart) -> list[SeenReport]:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
+from urllib.parse import quote
 
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import GroupKeys, MetaKeys
@@ -83,30 +84,27 @@ class Activity:
         if any(reports.values()):
             self._require_memory(keys.head)
         needs_group = part != "emptied"  # a queue can be emptied before its first process has started
-        await self._store((keys.head, *keys.activity(part)), LIMITS[part], reports, needs_group=needs_group)
+        args: list[int | str | bytes] = [*LIMITS[part], int(needs_group), 0]  # 0: the names have no owners
+        for name, report in reports.items():
+            args += (name, report)
+        await self._storage.run(script("store_activity"), (keys.head, *keys.activity(part)), args)
 
-    async def store_cluster_reports(self, part: ClusterPart, reports: Mapping[str, bytes]) -> None:
-        """Store reports that belong to no group by name, and delete those whose value is empty.
+    async def store_cluster_report(self, part: ClusterPart, owner: str, name: str, report: bytes) -> None:
+        """Store a report that belongs to no group. It replaces only that with the same owner and name.
 
-        While Redis is too full, this raises a KafkaError if a report is larger than `SMALL_BYTES`.
+        While Redis is too full, this raises a KafkaError if the report is larger than `SMALL_BYTES`.
         """
         keys = MetaKeys(self._prefix)
-        if any(len(report) > SMALL_BYTES for report in reports.values()):
+        if len(report) > SMALL_BYTES:
             self._require_memory(keys.cluster)
-        await self._store((keys.cluster, *keys.activity(part)), CLUSTER_LIMITS[part], reports, needs_group=False)
+        field = f"{quote(owner, safe='')} {name}"
+        args = (*CLUSTER_LIMITS[part], 0, 1, field, report)  # it needs no group, and the names have owners
+        await self._storage.run(script("store_activity"), (keys.cluster, *keys.activity(part)), args)
 
     def _require_memory(self, key: bytes) -> None:
         rejection = self._pressure.get_rejection(key)
         if rejection:
             raise rejection
-
-    async def _store(
-        self, keys: Sequence[bytes], limits: tuple[int, int], reports: Mapping[str, bytes], *, needs_group: bool
-    ) -> None:
-        args: list[int | str | bytes] = [*limits, int(needs_group)]
-        for name, report in reports.items():
-            args += (name, report)
-        await self._storage.run(script("store_activity"), keys, args)
 
     async def read(self, queue: str, part: StoredPart, names: Sequence[str] | None = None) -> dict[str, Report]:
         """Return the reports with these names, or all reports with the newest first.

@@ -13,7 +13,7 @@ import asyncio
 import contextlib
 import itertools
 import logging
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 
@@ -34,6 +34,8 @@ log = logging.getLogger(get_earlier_logger_name(__name__))
 
 SEQUENCE_MODULUS = 1 << 31
 """Sequences have 31 bits, and 0 follows the greatest."""
+SENT = "sent"
+"""The event under which the stored records of a topic are counted."""
 RETRY_S = 0.1
 EXPLAIN_AFTER = 50
 """From so many attempts on, the log explains why outputs wait."""
@@ -51,10 +53,17 @@ class Delivery:
     """Sends the entries of a task's outbox to their partitions, in order.
 
     The outbox is a Redis list to which each commit adds the task's outputs. An entry is `<topic> <partition> <batch>`.
-    `has_lost_commits` returns whether Redis has lost commits of the task.
+    `has_lost_commits` returns whether Redis has lost commits of the task. `counts` gets the stored records, under
+    (topic, `SENT`).
     """
 
-    def __init__(self, engine: Engine, has_lost_commits: Callable[[], Awaitable[bool]] | None = None) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        has_lost_commits: Callable[[], Awaitable[bool]] | None = None,
+        counts: Counter[tuple[str, str]] | None = None,
+    ) -> None:
+        self._counts = Counter() if counts is None else counts
         self._engine = engine
         self._has_lost_commits = has_lost_commits
         self._waiting: list[bytes] = []
@@ -180,6 +189,7 @@ class Delivery:
                     raise result
                 errors.setdefault(partition, result)
             else:
+                self._counts[partition.topic, SENT] += append.header.count
                 self._engine.lost_writes.watch(append.topic, append.partition).note_stored(result, append.header.count)
         return errors
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -51,11 +51,17 @@ class Commits:
     wanted_ms   its `StreamTime.wanted_ms`
     """
 
-    def __init__(self, engine: Engine, keys: TaskKeys, states: Mapping[bytes, State]) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        keys: TaskKeys,
+        states: Mapping[bytes, State],
+        counts: Counter[tuple[str, str]] | None = None,
+    ) -> None:
         self._keys = keys
         self._states = states
         self._stored = StoredTask(engine.storage, engine.durability, keys, engine.settings.storage_timeout_ms)
-        self._delivery = Delivery(engine, self.are_lost)
+        self._delivery = Delivery(engine, self.are_lost, counts)
         self._running: asyncio.Task[None] | None = None
         self.positions: Mapping[str, Position] = {}
         self.time_ms = -1

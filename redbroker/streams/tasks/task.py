@@ -92,7 +92,7 @@ class Task:
             engine.settings.key_prefix, application_id, subtopology.name, partition, subtopology.stored_as
         )
         self._state_parts: dict[bytes, State] = {b"counts": self.counts}  # all that a commit stores, by Redis key
-        self.commits = Commits(engine, self.keys, self._state_parts)
+        self.commits = Commits(engine, self.keys, self._state_parts, self.counts.total)
         self._cached_store_count = 0  # its stores that have a share of the cache
         self._is_open = False
         self._has_lost_commits = False

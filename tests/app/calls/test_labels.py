@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker
-from redbroker.app.calls.labels import find_module_name, format_function_names
+from redbroker.app.calls.labels import format_function_names
+from redbroker.base.client_names import find_module_name
 from tests.support.apps import instance_of
 
 

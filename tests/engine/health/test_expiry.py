@@ -21,7 +21,7 @@ from tests.engine.transactions.test_markers import TransactionalProducer
 from tests.support.servers import Server
 
 MAY_BE_EVICTED = {
-    r"\{g:.*\}:activity_.*": ("store_activity.lua", "reports for operators; no job reads them"),
+    r"\{(g:.*|meta)\}:activity_.*": ("store_activity.lua", "reports for operators; no job reads them"),
     r"\{.*\}:shares:.*:parked": ("parked_jobs.lua", "the jobs are then due after some minutes, and are parked again"),
     r"\{meta\}:own_rules": ("announce_rules.lua", "only shown by doctor; each process writes it again"),
     r"\{meta\}:demand(s|_totals)": ("exchange_demands.lua", "each worker writes them again at its next exchange"),

@@ -1,0 +1,66 @@
+"""Collects what an app writes and reads for the map of services, from the counters that its parts have anyway."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, cast
+
+from redbroker.app.calls.labels import build_own_label
+from redbroker.app.handlers.runner import SubscriptionRunner
+from redbroker.app.jobs.runner import QueueRunner
+from redbroker.app.outbox.relay import Relay
+from redbroker.engine.groups.service_reporter import Counters
+from redbroker.engine.groups.service_reports import Flow, OutboxState
+
+if TYPE_CHECKING:
+    from redbroker.app.calls.chain import Counts
+    from redbroker.app.calls.runner import Runner
+    from redbroker.app.sending.sender import Sender
+    from redbroker.app.streams.runner import StreamRunner
+    from redbroker.client.producer.producer import Producer
+
+
+class ServiceCounters:
+    """The counters of one run of an app. It keeps `runners` after they have stopped, for the last report."""
+
+    def __init__(self, service: str, sender: Sender, producer: Producer) -> None:
+        self._service = service
+        self._sender = sender
+        self._producer = producer
+        self._earlier_waiting_jobs = Counter(sender.waiting_job_counts)
+        self._runners: list[Runner] = []
+
+    def read(self, runners: list[Runner]) -> Counters:
+        """Return the counters, with those of these runners, or of the last ones if there are none any more."""
+        self._runners = runners or self._runners
+        records = Counter(self._producer._count_writes())
+        for topic, count in (self._sender.waiting_job_counts - self._earlier_waiting_jobs).items():
+            records[Flow(topic)] += count
+        outbox = None
+        for runner in self._runners:
+            if isinstance(runner, Relay):
+                health = runner.health()
+                outbox = OutboxState(health["waiting"], health["failed"], round(health["oldest_s"], 1))
+                continue
+            for flow, count in _count_records(runner):
+                records[flow] += count
+        process = build_own_label(self._service, handler="").process
+        return Counters(self._service, "sdk", process, records, outbox)
+
+
+def _count_records(runner: Runner) -> Iterator[tuple[Flow, int]]:
+    """Yield what a runner reads, and what it is declared to write, even if it has had no record yet."""
+    if isinstance(runner, SubscriptionRunner):
+        subscription = runner.subscription
+        yield Flow(subscription.topic.name, subscription.group, subscription.dlq or ""), _count_finished(runner.counts)
+        if subscription.options["to"]:
+            yield Flow(subscription.options["to"]), 0  # the producer counts them
+    elif isinstance(runner, QueueRunner):
+        yield Flow(runner.queue.name, group=runner.queue.name), _count_finished(runner._chain.counts)
+    else:
+        yield from cast("StreamRunner", runner).count_records()  # only apps with streams import its module
+
+
+def _count_finished(counts: Counts) -> int:
+    return counts.handled + counts.dead + counts.skipped + counts.unhandled

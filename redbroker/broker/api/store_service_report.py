@@ -1,0 +1,60 @@
+"""StoreServiceReport: Stores what a process of the SDK writes and reads. Kafka does not have this API.
+
+* It needs no permission. The report is stored without the topics and groups that the client may not use in this way.
+* A report replaces only the one with the same `id` of the same user.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.broker.api import api
+from redbroker.broker.request_context import RequestContext
+from redbroker.engine.groups.service_reports import REPORT_BYTES_MAX, Flow, decode_report, store_report
+from redbroker.security.permissions import Permission
+
+API = api(
+    key=21_070,
+    name="StoreServiceReport",
+    versions="0",
+    flexible="0+",
+    resource_permissions=(Permission.WRITE_TOPIC, Permission.READ_TOPIC, Permission.READ_GROUP),
+    request="""
+        id                str
+        text              bytes
+    """,
+    response="""
+        throttle_time_ms  i32
+        error_code        i16
+        error_message     str  0+  ?0+ =null
+    """,
+)
+
+ID_CHARACTERS_MAX = 64
+
+
+@API
+async def store_service_report(request: Any, ctx: RequestContext) -> Any:
+    """Store the permitted part of a report. What is left out is no denial, because the user has asked for nothing."""
+    is_small = len(request.id) <= ID_CHARACTERS_MAX and len(request.text) <= REPORT_BYTES_MAX
+    report = decode_report(bytes(request.text)) if is_small else None
+    if report is None:
+        raise KafkaError(ErrorCode.INVALID_REQUEST, "The report is malformed, or too large.")
+    rates = {}
+    for flow, rate in report.rates.items():
+        if not _is_permitted(flow, ctx):
+            continue
+        if flow.dead_letter_topic and not _is_permitted(Flow(flow.dead_letter_topic), ctx):
+            flow = flow._replace(dead_letter_topic="")
+        rates[flow] = rate
+    permitted_report = report._replace(kind="sdk", rates=rates)
+    await store_report(ctx.engine.activity, request.id, permitted_report, owner=ctx.session.principal)
+    return API.Response()
+
+
+def _is_permitted(flow: Flow, ctx: RequestContext) -> bool:
+    if not flow.group:
+        return ctx.allows(Permission.WRITE_TOPIC, flow.topic, quiet=True)
+    may_read_topic = ctx.allows(Permission.READ_TOPIC, flow.topic, quiet=True)
+    return may_read_topic and ctx.allows(Permission.READ_GROUP, flow.group, quiet=True)

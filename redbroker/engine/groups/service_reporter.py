@@ -1,0 +1,147 @@
+"""Turns the counters of a process into its reports for the map of services: when they change, and otherwise rarely."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+import secrets
+from collections import Counter, deque
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Literal, NamedTuple
+
+from redbroker.base.background import cancel_and_wait
+from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.engine.groups.service_reports import REFRESH_S, Flow, OutboxState, ServiceReport
+
+log = logging.getLogger(__name__)
+
+FIRST_LOOK_S = 1.0
+"""A program that ends sooner reports nothing."""
+LOOK_S = 5.0
+RATE_WINDOW_S = 30.0
+RATE_TOLERANCE = 0.1
+"""A rate is news if it has changed by more than this share."""
+LAST_REPORT_S = 0.2
+"""How long a process that stops waits for its last report."""
+
+
+class Counters(NamedTuple):
+    """What a process has done so far. `records` has totals, which begin at 0 again if a runner restarts."""
+
+    service: str
+    kind: Literal["sdk", "kafka"]
+    process: str
+    records: Mapping[Flow, int]
+    outbox: OutboxState | None = None
+
+
+class ReportSchedule:
+    """Measures the rates of one process or client, and decides when it has something to report. It does no I/O."""
+
+    def __init__(self, now_s: float) -> None:
+        self._totals: Mapping[Flow, int] = {}
+        self._looked_s = now_s
+        self._intervals: deque[tuple[float, Counter[Flow]]] = deque()  # when each has begun, and its records
+        self._stored: ServiceReport | None = None
+        self._stored_s = -math.inf
+
+    def measure(self, counters: Counters, now_s: float) -> ServiceReport:
+        """Note the counters, and return a report with the rates of the last `RATE_WINDOW_S`."""
+        new_records = Counter[Flow]()
+        for flow, total in counters.records.items():
+            previous_total = self._totals.get(flow, 0)
+            if total != previous_total:
+                new_records[flow] = total - previous_total if total > previous_total else total
+        self._intervals.append((self._looked_s, new_records))
+        self._totals = dict(counters.records)
+        self._looked_s = now_s
+        while len(self._intervals) > 1 and now_s - self._intervals[1][0] >= RATE_WINDOW_S:
+            self._intervals.popleft()
+
+        window_s = max(now_s - self._intervals[0][0], 0.001)
+        records = sum((interval_records for _, interval_records in self._intervals), Counter[Flow]())
+        rates = {flow: round(records[flow] / window_s, 2) for flow in counters.records}
+        return ServiceReport(counters.service, counters.kind, counters.process, rates, counters.outbox)
+
+    def is_due(self, report: ServiceReport, now_s: float) -> bool:
+        """Return whether a report differs enough from the stored one, or that one must be refreshed."""
+        stored = self._stored
+        if stored is None or now_s - self._stored_s >= REFRESH_S or report.rates.keys() != stored.rates.keys():
+            return True
+        if _describe_trouble(report.outbox) != _describe_trouble(stored.outbox):
+            return True
+        return not all(
+            math.isclose(rate, stored.rates[flow], rel_tol=RATE_TOLERANCE) for flow, rate in report.rates.items()
+        )
+
+    def note_stored(self, report: ServiceReport, now_s: float) -> None:
+        """Note that a report is stored."""
+        self._stored = report
+        self._stored_s = now_s
+
+
+def _describe_trouble(outbox: OutboxState | None) -> tuple[int, int] | None:
+    """Return what is news about an outbox. The rows that pass through a healthy one are not."""
+    if outbox is None:
+        return None
+    return (outbox.waiting, outbox.failed) if outbox.is_stuck else (0, 0)
+
+
+class ServiceReporter:
+    """Reports about this process in the background, from `start` until `stop`. A failure is harmless, and silent.
+
+    store           stores a report under an id, and may raise KafkaError
+    read_counters   returns None while there is nothing to report
+    """
+
+    def __init__(
+        self, store: Callable[[str, ServiceReport], Awaitable[None]], read_counters: Callable[[], Counters | None]
+    ) -> None:
+        self.read_counters = read_counters
+        self._store = store
+        self._id = secrets.token_hex(12)  # no reader learns it, so no other client can replace the report
+        self._loop = asyncio.get_running_loop()
+        self._schedule = ReportSchedule(self._loop.time())
+        self._task: asyncio.Task[None] | None = None
+        self._is_on_map = False
+
+    def start(self) -> None:
+        """Begin to report."""
+        self._task = asyncio.create_task(self._run())
+
+    async def stop(self) -> None:
+        """End the reports. If the last one was stored, report the stop, within `LAST_REPORT_S`."""
+        await cancel_and_wait(self._task)
+        counters = self.read_counters() if self._is_on_map else None
+        if counters is None:
+            return
+        report = self._schedule.measure(counters, self._loop.time())
+        with contextlib.suppress(KafkaError, TimeoutError):
+            async with timeout(LAST_REPORT_S):
+                await self._store(self._id, report._replace(has_stopped=True))
+
+    async def _run(self) -> None:
+        await asyncio.sleep(FIRST_LOOK_S)
+        while True:
+            await self._report_if_due()
+            await asyncio.sleep(LOOK_S)
+
+    async def _report_if_due(self) -> None:
+        counters = self.read_counters()
+        if counters is None:
+            return
+        now_s = self._loop.time()
+        report = self._schedule.measure(counters, now_s)
+        if not self._schedule.is_due(report, now_s):
+            return
+        self._is_on_map = True  # also if `stop` cancels the call
+        try:
+            await self._store(self._id, report)
+        except KafkaError as error:
+            self._is_on_map = False
+            log.debug("This process is not reported for the map of services: %s", error)
+        else:
+            self._schedule.note_stored(report, now_s)
