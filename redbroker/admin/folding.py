@@ -6,22 +6,12 @@ The name alone does not make a retry topic: a group must read the topic whose re
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
 
 from redbroker.admin.lag import rank_by_lag
 from redbroker.admin.reports.lag import LagRow
-from redbroker.base.retry_topics import list_retry_stems
-
-RETRY_TOPIC = re.compile(r"(?P<stem>.+)\.retry-[0-9]+")
-
-
-class Reader(NamedTuple):
-    """A group, and one topic that it reads."""
-
-    group: str
-    topic: str
+from redbroker.base.retry_topics import Reader as Reader
+from redbroker.base.retry_topics import find_retry_topics as find_retry_topics
 
 
 class FoldedLagRow(LagRow):
@@ -34,24 +24,6 @@ class FoldedLagRow(LagRow):
 def list_readers(rows: Iterable[LagRow]) -> list[Reader]:
     """Return the group and the topic of each lag row that has a topic."""
     return [Reader(row["group"], row["topic"]) for row in rows if row["topic"] is not None]
-
-
-def find_retry_topics(topics: Iterable[str], readers: Iterable[Reader]) -> dict[str, Reader]:
-    """Return those of `topics` that hold the retries of one of `readers`, each with this reader."""
-    stems_by_topic = {}
-    for topic in topics:
-        if match := RETRY_TOPIC.fullmatch(topic):
-            stems_by_topic[topic] = match["stem"]
-    if not stems_by_topic:
-        return {}  # saves two hashes for each reader
-
-    readers_by_stem = {}
-    for reader in readers:
-        # Nothing is folded into a topic that may be folded itself, because both would then be missing.
-        if reader.topic not in stems_by_topic:
-            for stem in list_retry_stems(reader.topic, reader.group):
-                readers_by_stem[stem] = reader
-    return {topic: readers_by_stem[stem] for topic, stem in stems_by_topic.items() if stem in readers_by_stem}
 
 
 def find_own_retry_topics(group: str, topics: Sequence[str]) -> dict[str, str]:

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Collection, Container
+from collections.abc import Collection, Container, Iterable
+from typing import NamedTuple
 
 SIMPLE_GROUP = re.compile(r"[A-Za-z0-9-]+")
 """Group names that can be part of a topic name. Without `.` and `_`, because in Kafka `a.b` and `a_b` collide."""
@@ -19,6 +20,14 @@ SIMPLE_LENGTH_MAX = 238
 """Length of topic and group together up to which `topic.group.retry-20` is a valid name."""
 RERUN_SUFFIX = ".retry-0"
 """The end of the name of a topic with repairs: records that a user has sent to one group again."""
+RETRY_TOPIC = re.compile(r"(?P<stem>.+)\.retry-[0-9]+")
+
+
+class Reader(NamedTuple):
+    """A group, and one topic that it reads."""
+
+    group: str
+    topic: str
 
 
 def choose_retry_topic(topic: str, group: str, attempt: int, existing: Container[str] = ()) -> str:
@@ -81,6 +90,24 @@ def list_retry_stems(topic: str, group: str) -> set[str]:
     """
     earlier_stems = [f"{topic}.{group}"] if re.fullmatch(r"[A-Za-z0-9._-]+", group) else []
     return {_make_topic_first_stem(topic, group), _make_group_first_stem(topic, group), *earlier_stems}
+
+
+def find_retry_topics(topics: Iterable[str], readers: Iterable[Reader]) -> dict[str, Reader]:
+    """Return those of `topics` that hold the retries of one of `readers`, each with this reader."""
+    stems_by_topic = {}
+    for topic in topics:
+        if match := RETRY_TOPIC.fullmatch(topic):
+            stems_by_topic[topic] = match["stem"]
+    if not stems_by_topic:
+        return {}  # saves two hashes for each reader
+
+    readers_by_stem = {}
+    for reader in readers:
+        # Nothing is folded into a topic that may be folded itself, because both would then be missing.
+        if reader.topic not in stems_by_topic:
+            for stem in list_retry_stems(reader.topic, reader.group):
+                readers_by_stem[stem] = reader
+    return {topic: readers_by_stem[stem] for topic, stem in stems_by_topic.items() if stem in readers_by_stem}
 
 
 def read_retry_source(stem: str, group: str) -> str | None:

@@ -8,7 +8,7 @@
     transaction dlq                           end what hangs, repair what failed
     user acl quota                            say who may use it, and how much
     config                                    change what applies to all workers, or to a group
-    console doctor bench version              inspect it
+    console services doctor bench version     inspect it
     size                                      calculate what it needs and costs
     tier                                      show and check the bucket with older records
     mirror                                    copy topics from Kafka while clients move

@@ -27,6 +27,7 @@ COMMANDS = {
     "group": "Show, move, rename and delete consumer groups.",
     "lag": "Show how far groups are behind, in records and in time."
     " The time is the age of the oldest uncommitted record.",
+    "services": "Show which services write and read which topics and queues, how fast, and what waits.",
     "trace": "Follow a key through all topics:"
     " show its records and jobs, and which groups are done, wait or have failed.",
     "queue": "Show job queues, cancel or start their jobs, and pause them.",
@@ -147,8 +148,8 @@ def _apply_root_options(
         _make_login_option(
             "--bootstrap-server",
             "HOST:PORT",
-            "Use the Kafka port instead of Redis: for topic, produce, consume, group, lag, trace, dlq, queue,"
-            " transaction, user, acl, quota and memory.",
+            "Use the Kafka port instead of Redis: for topic, produce, consume, group, lag, services, trace, dlq,"
+            " queue, transaction, user, acl, quota and memory.",
         ),
     ] = None,
     kafka_username: Annotated[

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.progress import Progress
     from redbroker.admin.reports.queues import JobPage, QueueRow, QueueSnapshot
     from redbroker.admin.reports.reruns import RerunTopics
+    from redbroker.admin.reports.services import ServiceMap
     from redbroker.admin.reports.skipped import LedgerRow
     from redbroker.admin.reports.topics import BoundsErrorRow, BoundsRow, PartitionState, TopicConfigs, TopicReader
     from redbroker.admin.reports.transactions import AbortableTransaction, TransactionRow, TransactionSnapshot
@@ -78,6 +79,9 @@ QUEUE_JOBS: Report[JobPage | None] = Report("queue.jobs")
 ALL_QUEUES: Report[list[QueueRow]] = Report("queues")
 ALL_QUEUES_DELAYED: Report[DelayedMatches] = Report("queues.delayed")
 """The jobs beside the log that contain one of the option `needles`."""
+
+ALL_SERVICES: Report[ServiceMap] = Report("services")
+"""Who writes and reads which topics, and what waits."""
 
 MEMORY: Report[MemoryReport] = Report("memory")
 PERMISSION: Report[None] = Report("permission")

@@ -73,6 +73,7 @@ PERMISSIONS = {
     "queues": None,
     "transactions": None,
     "memory": None,
+    "services": None,
 }
 """The permission on `name` for a report, or for all that begin with a word. None: the report has no name."""
 JOB_REPORTS = frozenset({"queue", "queue.jobs", "queues", "queues.delayed", "groups.progress", "topic.work"})

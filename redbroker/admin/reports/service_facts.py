@@ -1,0 +1,224 @@
+"""Loads what the map of services is built from: topics, groups with their living members, and reports of processes."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple
+
+from redbroker.admin.reports.applications import get_application_store
+from redbroker.admin.reports.lag import LagRow, build_lag_rows
+from redbroker.admin.reports.outages import OutageRow, load_outage_rows
+from redbroker.base.client_names import name_kafka_client
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import split_into_chunks
+from redbroker.engine.groups.group_types import is_subscribed
+from redbroker.engine.groups.service_reports import FRESH_MS, SeenReport, load_reports
+from redbroker.engine.keys import GroupKeys
+from redbroker.engine.log.log import gather_results
+from redbroker.engine.metadata.configs import queue_of
+from redbroker.machines.assigned_group import AssignedGroup
+from redbroker.machines.consumer_group import ConsumerGroup
+from redbroker.machines.later_group import LaterGroup
+from redbroker.machines.reconciliation import Member, get_label
+from redbroker.machines.reservation import is_placeholder
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.groups.lag import GroupLag
+    from redbroker.machines.group import Group
+
+GROUPS_AT_ONCE = 50
+RECENT_MS = 600_000
+"""For so long, a service that has stopped stays on the map although nothing waits for it."""
+
+
+class LivingMember(NamedTuple):
+    """A member whose session has not ended, and the topics that it subscribes to."""
+
+    id: str
+    service: str
+    kind: Literal["sdk", "kafka"]
+    process: str
+    topics: frozenset[str]
+
+
+class GroupFacts(NamedTuple):
+    """A group or a queue.
+
+    lags            by topic, without the topics whose work has moved to another group. In a queue, the jobs that wait
+    last_services   the service that has last joined for each topic, as far as the group has stored it
+    internal        the topics that only this stream application uses
+    """
+
+    lags: Mapping[str, LagRow]
+    members: Sequence[LivingMember] = ()
+    last_services: Mapping[str, str] = {}
+    outages: Sequence[OutageRow] = ()
+    internal: frozenset[str] = frozenset()
+    is_paused: bool = False
+
+
+class ServiceFacts(NamedTuple):
+    """What is known at `now_ms`, by the clock of Redis.
+
+    queues       the dead-letter topic of each queue
+    priorities   the queue of each topic such as `mails.high`
+    processes    the reports of the last `RECENT_MS`, the newest first
+    remembered   the last reports of services that can have left work, the newest first
+    """
+
+    now_ms: int
+    topics: frozenset[str]
+    groups: Mapping[str, GroupFacts]
+    queues: Mapping[str, str] = {}
+    priorities: Mapping[str, str] = {}
+    processes: Sequence[SeenReport] = ()
+    remembered: Sequence[SeenReport] = ()
+    unreadable_groups: Sequence[str] = ()
+
+    def is_running(self, seen: SeenReport) -> bool:
+        """Return whether the process of a report still runs."""
+        return not seen.report.has_stopped and self.now_ms - seen.time_ms <= FRESH_MS
+
+    def list_reports(self) -> list[SeenReport]:
+        """Return all reports, the newest first. A remembered one counts as stopped: it is only a copy."""
+        copies = [seen._replace(report=seen.report._replace(has_stopped=True)) for seen in self.remembered]
+        return sorted([*self.processes, *copies], key=lambda seen: -seen.time_ms)
+
+    def select(self, sees_topic: Callable[[str], bool], sees_group: Callable[[str], bool]) -> ServiceFacts:
+        """Return the facts with only these topics and groups. The reports still name others."""
+        topics = frozenset(filter(sees_topic, self.topics))
+        groups = {}
+        for name, group in self.groups.items():
+            if sees_group(name):
+                lags = {topic: row for topic, row in group.lags.items() if topic in topics}
+                groups[name] = group._replace(lags=lags)
+        return self._replace(
+            topics=topics,
+            groups=groups,
+            queues={name: dead_letter_topic for name, dead_letter_topic in self.queues.items() if name in groups},
+            unreadable_groups=list(filter(sees_group, self.unreadable_groups)),
+        )
+
+
+async def load_service_facts(
+    engine: Engine, group_lags: Mapping[str, GroupLag | KafkaError] | None = None
+) -> ServiceFacts:
+    """Load the facts for all readers. Pass `group_lags` if you have just read them. Raises KafkaError."""
+    if group_lags is None:
+        await engine.topics.reload()
+        names = [group.name for group in await engine.groups.list()]
+        group_lags = dict(zip(names, await engine.lags.read(names), strict=True))
+    now_ms = await engine.activity.cluster_now_ms()
+    processes = await load_reports(engine.activity, "processes")
+    remembered = await load_reports(engine.activity, "services")
+    internal_topics = await _load_internal_topics(engine)
+
+    topics = frozenset(engine.topics.all())
+    groups = {}
+    unreadable_groups = [name for name, lag in group_lags.items() if isinstance(lag, KafkaError)]
+    existing = [(name, lag) for name, lag in group_lags.items() if not isinstance(lag, KafkaError) and lag.group]
+    for chunk in split_into_chunks(existing, GROUPS_AT_ONCE):
+        results = await gather_results(_load_group(engine, name, lag, now_ms) for name, lag in chunk)
+        for (name, _), result in zip(chunk, results, strict=True):
+            if isinstance(result, KafkaError):
+                unreadable_groups.append(name)
+            else:
+                groups[name] = result._replace(internal=result.internal | internal_topics.get(name, set()))
+
+    configs = engine.topics.configs
+    share_groups = [name for name, lag in existing if lag.group and lag.group.type == "share"]
+    queues = {name: configs.get_dead_letter_topic(name) for name in share_groups if name in topics}
+    priorities = {}
+    for topic in topics - queues.keys():
+        queue = queue_of(topic)
+        if queue in queues and configs.is_priority_topic(topic, queue):
+            priorities[topic] = queue
+    return ServiceFacts(
+        now_ms=now_ms,
+        topics=topics,
+        groups=groups,
+        queues=queues,
+        priorities=priorities,
+        processes=[seen for seen in processes if now_ms - seen.time_ms <= RECENT_MS],
+        remembered=remembered,
+        unreadable_groups=unreadable_groups,
+    )
+
+
+async def _load_internal_topics(engine: Engine) -> dict[str, set[str]]:
+    """Return the internal topics of each stream application of the SDK."""
+    topics_by_application = {}
+    for name, description_json in (await get_application_store(engine).all()).items():
+        from redbroker.streams.description import read_application  # a slow import, which few clusters need
+
+        with contextlib.suppress(KafkaError):  # of a later version: its topics are not folded
+            parts = read_application(name, description_json).parts
+            topics_by_application[name] = {topic for part in parts for topic in part.internal}
+    return topics_by_application
+
+
+async def _load_group(engine: Engine, name: str, group_lag: GroupLag, now_ms: int) -> GroupFacts:
+    group = group_lag.group
+    assert group is not None
+    lags = _sum_up_lags(name, group_lag)
+    members = []
+    outages = []
+    if group.members:
+        # Without workers, nobody removes the members of a service that was killed.
+        beats_key = GroupKeys(engine.settings.key_prefix, name).beats
+        expired_ids = set(await engine.storage.call(beats_key, "ZRANGEBYSCORE", beats_key, "-inf", now_ms))
+        for member in group.members.values():
+            has_left = member.id.encode() in expired_ids or (isinstance(member, Member) and member.is_away)
+            if not has_left and not is_placeholder(member.id):
+                members.append(_describe_member(name, group, member, read_topics=list(lags)))
+        outages = await load_outage_rows(engine, name, group)
+    is_streams_group = group.type == "streams" and not isinstance(group, LaterGroup)
+    streams_group: Any = group
+    return GroupFacts(
+        lags=lags,
+        members=members,
+        last_services=_find_last_services(group),
+        outages=outages,
+        internal=frozenset(streams_group.topology.internal_topics if is_streams_group else ()),
+        is_paused=engine.topics.configs.is_paused(name),
+    )
+
+
+def _sum_up_lags(name: str, group_lag: GroupLag) -> dict[str, LagRow]:
+    """Return the lag in each topic. In a queue, jobs that run or wait for their retry do not count."""
+    partitions = {}
+    for partition, lag in group_lag.partitions.items():
+        if not isinstance(lag, KafkaError):
+            if lag.renamed_to:
+                continue
+            if lag.backlog is not None:
+                lag = lag._replace(records=lag.backlog.waiting, seconds=max(0.0, lag.backlog.waiting_s))
+        partitions[partition] = lag
+    rows = build_lag_rows(name, group_lag._replace(partitions=partitions))
+    return {row["topic"]: row for row in rows if row["topic"] is not None}
+
+
+def _describe_member(name: str, group: Group, member: Any, read_topics: Sequence[str]) -> LivingMember:
+    if isinstance(group, AssignedGroup):
+        topics = frozenset(group.subscribed_names(member))
+    else:
+        topics = frozenset(topic for topic in read_topics if is_subscribed(group, topic))
+    label = get_label(member)
+    if label is not None:
+        return LivingMember(member.id, label.service, "sdk", label.process, topics)
+    service = name_kafka_client(member.client_id, fallback=name)
+    return LivingMember(member.id, service, "kafka", member.client_host.removeprefix("/"), topics)
+
+
+def _find_last_services(group: Group) -> dict[str, str]:
+    """Return by topic the service that a group has last had there, also if its members are dead."""
+    services = {}
+    if isinstance(group, AssignedGroup):
+        for member in group.members.values():
+            if member.label is not None:
+                services |= dict.fromkeys(group.subscribed_names(member), member.label.service)
+    if isinstance(group, ConsumerGroup):
+        services |= {topic: service for topic, (service, _) in group.handlers.items()}
+    return services

@@ -1,0 +1,43 @@
+"""Decides how each part of the map of services is, for the console, the command and `doctor` alike."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import get_args
+
+from redbroker.admin.reports.service_rows import Health as Health
+from redbroker.admin.reports.service_rows import LinkRow, OutboxRow
+
+STOPPED_S = 60.0
+"""A group without members has stopped if its oldest unread record has waited for so long. A restart takes less."""
+BEHIND_S = 300.0
+"""A group with members lags if its oldest unread record has waited for so long, as in the alert GroupLagsBehind."""
+OUTBOX_BEHIND_S = 60.0
+"""An outbox lags if its oldest row has waited for so long."""
+
+
+def find_worst(healths: Iterable[Health]) -> Health:
+    """Return the worst of these, or `fine` if there is none. A service or topic is as its worst link or outbox."""
+    return min(healths, key=get_args(Health).index, default="fine")
+
+
+def assess_link(link: LinkRow) -> Health:
+    """Return how a service gets on with a topic. Writing is always fine, and so is waiting in a paused queue."""
+    waited_s = 0.0 if link["is_paused"] else link["lag_s"] or 0.0
+    if link["members"] == 0 and waited_s >= STOPPED_S:
+        return "stopped"
+    if link["outage"] is not None:
+        return "outage"
+    if waited_s >= BEHIND_S:
+        return "lags"
+    if link["open_dead_letters"]:
+        return "dead_letters"
+    return "unknown" if link["error"] else "fine"
+
+
+def assess_outbox(outbox: OutboxRow) -> Health:
+    """Return how an outbox is: it is behind if a row has failed, or has waited for `OUTBOX_BEHIND_S`."""
+    is_behind = outbox["failed"] > 0 or outbox["oldest_s"] >= OUTBOX_BEHIND_S
+    if not is_behind:
+        return "fine"
+    return "lags" if outbox["has_relay"] else "stopped"

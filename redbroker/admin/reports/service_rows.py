@@ -1,0 +1,96 @@
+"""The JSON value of the map of services."""
+
+from __future__ import annotations
+
+from typing import Literal, TypedDict
+
+from redbroker.admin.reports.outages import OutageRow
+
+Health = Literal["stopped", "outage", "lags", "dead_letters", "unknown", "fine"]
+"""The worst comes first, and a cause before its symptoms. `stopped` means that work waits, and nobody does it."""
+
+
+class LinkRow(TypedDict):
+    """A service writes to a topic, or reads it with a group. The numbers include the topics that are folded into it."""
+
+    service: str
+    topic: str
+    direction: Literal["writes", "reads"]
+    records_per_s: float | None
+    """Of all processes in the last half minute. None if it is unknown."""
+    health: Health
+    # The others are None, 0 or False if it writes:
+    group: str | None
+    members: int | None
+    """The living members of this service that read the topic."""
+    lag: int | None
+    """Of the whole group. In a queue, the jobs that wait."""
+    lag_s: float | None
+    """How long the oldest of them has waited. With members, retries do not count."""
+    is_paused: bool
+    outage: OutageRow | None
+    """The oldest outage that these members wait for."""
+    open_dead_letters: int
+    dead_letter_topic: str | None
+    error: str | None
+    """Why the lag is unknown."""
+
+
+class OutboxRow(TypedDict):
+    """The outbox of a service, as a process has last counted it. `failed` rows are among the `waiting` ones."""
+
+    name: str
+    waiting: int
+    failed: int
+    oldest_s: float
+    """The age that the oldest row has now."""
+    has_relay: bool
+    """Whether a process with this outbox runs. Otherwise more rows may wait by now."""
+    seen_ms: int
+    health: Health
+
+
+class ProcessRow(TypedDict):
+    """A process that runs."""
+
+    name: str
+    """`host:pid`. Of a Kafka client, only the host of its members is known."""
+    last_seen_ms: int
+
+
+class ServiceRow(TypedDict):
+    """An app of the SDK, the Kafka clients with one name, or a group whose service is unknown."""
+
+    name: str
+    kind: Literal["sdk", "kafka", "group"]
+    """`group`: it has no members, and has the name of its group or queue, because no other one is known."""
+    state: Literal["running", "stopped"]
+    health: Health
+    """The worst of its links and outboxes. So it is `fine` if it has stopped, but nothing waits."""
+    processes: list[ProcessRow]
+    """It is empty for a Kafka client that only writes."""
+    last_seen_ms: int | None
+    outboxes: list[OutboxRow]
+
+
+class TopicRow(TypedDict):
+    """A topic or a queue, together with the topics that are folded into it."""
+
+    name: str
+    kind: Literal["topic", "queue"]
+    folded: list[str]
+    """Its retry, dead-letter, priority and internal topics."""
+    open_dead_letters: int
+    """In the folded topics, or in the topic itself."""
+    health: Health
+
+
+class ServiceMap(TypedDict):
+    """All that the reader may see. Names are unique, and lists are sorted."""
+
+    services: list[ServiceRow]
+    topics: list[TopicRow]
+    """Also those without a link."""
+    links: list[LinkRow]
+    unreadable_groups: list[str]
+    """The groups whose links are missing, because Redis has not returned them."""

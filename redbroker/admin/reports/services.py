@@ -1,0 +1,160 @@
+"""The report about the map of services: who writes and reads which topics, how fast, and what waits.
+
+service_rows.py    the types of its rows
+service_health.py  decides how each part is
+service_facts.py   loads what is known, for all readers
+service_topics.py  decides which topics are folded into others
+service_links.py   finds the links between services and topics
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Literal
+
+from redbroker.admin.reports.dead_letters import load_open_dead_letters
+from redbroker.admin.reports.service_facts import ServiceFacts, load_service_facts
+from redbroker.admin.reports.service_health import assess_outbox, find_worst
+from redbroker.admin.reports.service_links import find_links
+from redbroker.admin.reports.service_rows import LinkRow, OutboxRow, ProcessRow, ServiceMap, ServiceRow, TopicRow
+from redbroker.admin.reports.service_topics import find_owner_topics
+from redbroker.security.acls import CLUSTER_NAME
+from redbroker.security.permissions import Permission
+
+if TYPE_CHECKING:
+    from redbroker.admin.reports import ReportRequest
+    from redbroker.admin.reports.dead_letters import DeadLetterRow
+    from redbroker.engine import Engine
+    from redbroker.engine.groups.service_reports import SeenReport
+
+__all__ = ["LinkRow", "OutboxRow", "ProcessRow", "ServiceMap", "ServiceRow", "TopicRow", "load_service_map"]
+
+OUTBOX_TABLE = "redbroker_outbox"
+
+
+async def load_service_map(engine: Engine, request: ReportRequest, facts: ServiceFacts | None = None) -> ServiceMap:
+    """Return the map as far as the reader may see it. Several readers can share `facts`. Raises KafkaError."""
+    if facts is None:
+        facts = await load_service_facts(engine)
+    dead_letters = await load_open_dead_letters(engine, request)
+    return build_service_map(facts, dead_letters, request)
+
+
+def build_service_map(facts: ServiceFacts, dead_letters: Sequence[DeadLetterRow], request: ReportRequest) -> ServiceMap:
+    """Return the map with the topics and groups that the reader may describe, and the services that use them."""
+    facts = facts.select(request.sees_topic, request.sees_group)
+    owner_topics = find_owner_topics(facts, dead_letters)
+    links = find_links(facts, owner_topics, dead_letters)
+    sees_cluster = request.allows(Permission.DESCRIBE_CLUSTER, CLUSTER_NAME)
+    services = _build_service_rows(facts, links, includes_unlinked=sees_cluster)
+    names = {service["name"] for service in services}
+    links = [link for link in links if link["service"] in names]
+    return {
+        "services": services,
+        "topics": _build_topic_rows(facts, owner_topics, links, dead_letters),
+        "links": links,
+        "unreadable_groups": sorted(facts.unreadable_groups),
+    }
+
+
+def _build_service_rows(facts: ServiceFacts, links: Sequence[LinkRow], *, includes_unlinked: bool) -> list[ServiceRow]:
+    """Return the services that run, have stopped a short time ago, or for which work waits."""
+    links_by_service = defaultdict[str, list[LinkRow]](list)
+    for link in links:
+        links_by_service[link["service"]].append(link)
+    reports_by_service = defaultdict[str, list["SeenReport"]](list)
+    for seen in facts.list_reports():
+        reports_by_service[seen.report.service].append(seen)
+    names = {*links_by_service, *reports_by_service} if includes_unlinked else set(links_by_service)
+    recent_names = {seen.report.service for seen in facts.processes}
+
+    rows = []
+    for name in sorted(names):
+        own_links = links_by_service[name]
+        row = _build_service_row(facts, name, reports_by_service[name], own_links)
+        has_work = any(link["lag"] or link["open_dead_letters"] or link["error"] for link in own_links)
+        has_work = has_work or any(outbox["waiting"] for outbox in row["outboxes"])
+        if row["state"] == "running" or name in recent_names or has_work:
+            rows.append(row)
+    return rows
+
+
+def _build_service_row(
+    facts: ServiceFacts, name: str, reports: Sequence[SeenReport], links: Sequence[LinkRow]
+) -> ServiceRow:
+    """Return the row of a service from its reports, the newest first, and from the members of its groups."""
+    groups = [facts.groups[group] for group in {link["group"] for link in links} if group is not None]
+    members = [member for group in groups for member in group.members if member.service == name]
+    running = [seen for seen in reports if facts.is_running(seen)]
+    seen_ms_by_process = {seen.report.process: seen.time_ms for seen in reversed(running) if seen.report.process}
+    seen_ms_by_process |= {member.process: facts.now_ms for member in members}
+
+    kinds = {member.kind for member in members} | {seen.report.kind for seen in reports}
+    kind: Literal["sdk", "kafka", "group"]
+    if "sdk" in kinds or any(name in group.last_services.values() for group in groups):
+        kind = "sdk"
+    elif kinds:
+        kind = "kafka"
+    else:
+        kind = "group"
+    outboxes = _build_outbox_rows(facts, reports)
+    last_report_ms = reports[0].time_ms if reports else None
+    return {
+        "name": name,
+        "kind": kind,
+        "state": "running" if members or running else "stopped",
+        "health": find_worst([*(link["health"] for link in links), *(outbox["health"] for outbox in outboxes)]),
+        "processes": [{"name": process, "last_seen_ms": ms} for process, ms in sorted(seen_ms_by_process.items())],
+        "last_seen_ms": facts.now_ms if members else last_report_ms,
+        "outboxes": outboxes,
+    }
+
+
+def _build_outbox_rows(facts: ServiceFacts, reports: Sequence[SeenReport]) -> list[OutboxRow]:
+    """Return the outbox of a service, if it has one. All its processes count the same table, so nothing is added up."""
+    rows: list[OutboxRow] = []
+    for seen in reports:
+        outbox = seen.report.outbox
+        if outbox is None:
+            continue
+        has_relay = facts.is_running(seen)
+        if outbox.is_stuck:
+            outbox = outbox._replace(oldest_s=outbox.oldest_s + max(0, facts.now_ms - seen.time_ms) / 1000)
+        elif not has_relay:  # these rows were on their way
+            outbox = outbox._replace(waiting=0, oldest_s=0.0)
+        row: OutboxRow = {
+            "name": OUTBOX_TABLE,
+            "waiting": outbox.waiting,
+            "failed": outbox.failed,
+            "oldest_s": round(outbox.oldest_s, 1),
+            "has_relay": has_relay,
+            "seen_ms": seen.time_ms,
+            "health": "fine",
+        }
+        row["health"] = assess_outbox(row)
+        rows.append(row)
+    running_rows = [row for row in rows if row["has_relay"]]
+    if running_rows:  # the worst, so that no process can hide what another one has found
+        return [max(running_rows, key=lambda row: (row["health"] != "fine", row["seen_ms"]))]
+    return rows[:1]
+
+
+def _build_topic_rows(
+    facts: ServiceFacts, owner_topics: dict[str, str], links: Sequence[LinkRow], dead_letters: Sequence[DeadLetterRow]
+) -> list[TopicRow]:
+    rows: dict[str, TopicRow] = {}
+    for name in sorted(facts.topics - owner_topics.keys()):
+        kind: Literal["topic", "queue"] = "queue" if name in facts.queues else "topic"
+        rows[name] = {"name": name, "kind": kind, "folded": [], "open_dead_letters": 0, "health": "fine"}
+    for name, owner in sorted(owner_topics.items()):
+        rows[owner]["folded"].append(name)
+    for letters in dead_letters:
+        row = rows.get(owner_topics.get(letters["topic"], letters["topic"]))
+        if row is not None and letters["open"]:
+            row["open_dead_letters"] += letters["open"]
+            row["health"] = "dead_letters"
+    for link in links:
+        row = rows[link["topic"]]
+        row["health"] = find_worst([row["health"], link["health"]])
+    return list(rows.values())
