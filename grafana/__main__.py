@@ -81,7 +81,6 @@ def build_variable(label: str, metrics: set[str]) -> dict[str, Any]:
         "type": "query",
         "datasource": DATASOURCE,
         "query": {"query": query, "refId": label},
-        "definition": query,
         "refresh": 2,  # whenever the time range changes
         "includeAll": True,
         "multi": True,

@@ -1,0 +1,152 @@
+"""What panels show for given series, computed by promtool. A series has a value every 5 s."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from grafana.panel_types import GOOD, Number
+from grafana.panels import DASHBOARDS
+from grafana.prometheus import filled
+
+pytestmark = pytest.mark.needs("prometheus", "promtool")
+
+Series = dict[str, str]
+"""The values of each series, in the notation of promtool: `7+2x3` is 7 9 11 13, and `_` is a missing one."""
+Expectation = tuple[str, int, float | None]
+"""A query, the second at which it is evaluated, and its value; None if it has no result."""
+
+
+def check(folder: Path, series: Series, expectations: list[Expectation]) -> None:
+    test = {
+        "interval": "5s",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": [
+            {
+                "expr": f"sum({filled(query)})",
+                "eval_time": f"{second}s",
+                "exp_samples": [] if value is None else [{"value": value}],
+            }
+            for query, second, value in expectations
+        ],
+    }
+    (folder / "test.yml").write_text(json.dumps({"evaluation_interval": "5s", "tests": [test]}))
+    done = subprocess.run(["promtool", "test", "rules", folder / "test.yml"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def query_of(board: str, title: str) -> str:
+    [[query]] = [panel.queries.values() for panel in DASHBOARDS[board] if panel.title == title]
+    return query
+
+
+def appended(worker: str, topic_id: str = "1") -> str:
+    labels = f'topic="t", topic_id="{topic_id}", partition="0", instance="{worker}"'
+    return f"redbroker_partition_appended_bytes_total{{{labels}}}"
+
+
+STEADY = dict.fromkeys(range(20, 150, 5), 10)
+TRAFFIC: dict[str, tuple[Series, dict[int, float]]] = {
+    "another worker reports": ({appended("a"): "9000+50x9 stale", appended("b"): "_x10 9500+50x30"}, STEADY),
+    "two workers report": ({appended("a"): "9000+50x15 stale", appended("b"): "_x10 9500+50x30"}, STEADY),
+    "the first worker reports again": (
+        {appended("a"): "9000+50x9 stale _ 9600+50x30", appended("b"): "_x10 9500 9550 stale"},
+        STEADY,
+    ),
+    "a worker repeats its last value": ({appended("a"): "9000+50x9 9450x30", appended("b"): "_x10 9500+50x30"}, STEADY),
+    "what nobody has reported is counted later": (
+        {appended("a"): "9000+50x9 stale", appended("b"): "_x12 9600+50x30"},
+        {45: 10, 50: 7.5, 55: 5, 60: 10, 65: 10, 70: 12.5, 75: 15, 80: 10},
+    ),
+    "Redis loses its newest records": ({appended("a"): "9000+50x9 9100+50x30"}, {45: 10, 50: 0, 65: 0, 70: 10}),
+    "the topic is created again": (
+        {appended("a"): "9000+50x10 stale", appended("b", topic_id="2"): "_x10 0+50x30"},
+        STEADY,
+    ),
+    "old records are no traffic": ({appended("a"): "_x10 9000x30"}, dict.fromkeys(range(50, 150, 5), 0)),
+}
+"""A writer appends 10 bytes per second. What happens meanwhile, and the rate that the panel shows at each second."""
+
+
+@pytest.mark.parametrize("event", TRAFFIC)
+def test_the_rate_of_a_topic(tmp_path: Path, event: str) -> None:
+    series, rates = TRAFFIC[event]
+    check(tmp_path, series, [(query_of("topics", "Bytes in"), second, rate) for second, rate in rates.items()])
+
+
+def test_out_is_what_groups_commit_and_queues_finish(tmp_path: Path) -> None:
+    at = 'topic="t", partition="0"'
+    series = {
+        f'redbroker_group_committed_offset{{group="readers", {at}}}': "900+50x9 0x9",  # then it is moved back
+        f'redbroker_group_committed_offset{{group="queue", {at}}}': "7x20",  # a slow job holds it back
+        f'redbroker_share_finished_records_total{{group="queue", {at}}}': "7+5x20",
+        f"redbroker_partition_appended_records_total{{{at}}}": "2000x20",
+        f"redbroker_partition_appended_bytes_total{{{at}}}": "200000x20",
+    }
+    records = query_of("topics", "Records out")
+    check(
+        tmp_path, series, [(records, 40, 11), (records, 55, 1), (query_of("topics", "Bytes out, estimated"), 40, 1100)]
+    )
+
+
+WORKER = {
+    'up{job="redbroker", instance="a"}': "1x40",
+    'redbroker_worker_ready{instance="a"}': "1x40",
+    'redbroker_workers{instance="a"}': "1x40",
+    'redbroker_redis_node_up{instance="a", node="r"}': "1x40",
+}
+SERVICE = {
+    'up{job="redbroker-apps", instance="s"}': "1x40",
+    'redbroker_client_up{instance="s"}': "1x40",
+    'redbroker_streams_tasks{instance="s", application="shop"}': "1x40",
+}
+ENDS = "1x9 stale"
+FAILS = "1x9 0x30"
+WORKER_NUMBERS = ["Masters that reject writes", "Longest wait of a record", "Oldest waiting job", "Copying is behind"]
+SERVICE_NUMBERS = ["Longest stall or outage", "Oldest event in an outbox", "New dead letters", "Unhealthy"]
+OUTAGES: dict[str, tuple[Series, list[str]]] = {
+    "Redis is down": ({'redbroker_redis_node_up{instance="a", node="r"}': FAILS}, WORKER_NUMBERS),
+    "a second worker is not scraped": ({'redbroker_workers{instance="a"}': "1x9 2x30"}, WORKER_NUMBERS),
+    "a worker has old values": ({"redbroker_observation_age_seconds": "1x9 99x30"}, WORKER_NUMBERS),
+    "one of two services is down": ({'up{job="redbroker-apps", instance="t"}': FAILS}, SERVICE_NUMBERS),
+    "an event loop is blocked": ({'redbroker_client_up{instance="s"}': FAILS}, [*SERVICE_NUMBERS, "Records behind"]),
+    "an outbox has no database": ({'redbroker_client_outbox_up{instance="s"}': FAILS}, ["Oldest event in an outbox"]),
+}
+"""What goes down after 45 s, and the numbers that must become unknown."""
+NUMBERS = [panel for panels in DASHBOARDS.values() for panel in panels if isinstance(panel, Number)]
+
+
+@pytest.mark.parametrize("outage", OUTAGES)
+def test_a_number_is_unknown_while_its_source_is_down(tmp_path: Path, outage: str) -> None:
+    changes, titles = OUTAGES[outage]
+    queries = [query for number in NUMBERS if number.title in titles for query in number.queries.values()]
+    assert len(queries) >= len(titles)
+    expectations: list[Expectation] = [(query, 45, 0) for query in queries]
+    check(tmp_path, WORKER | SERVICE | changes, [*expectations, *((query, 50, None) for query in queries)])
+
+
+def test_no_number_is_green_when_all_processes_have_vanished(tmp_path: Path) -> None:
+    expectations: list[Expectation] = []
+    for number in NUMBERS:
+        [query] = number.queries.values()
+        can_be_green = GOOD in (number.colours.lowest, *number.colours.steps.values())
+        expectations.append((query, 50, None if can_be_green or number.source.down else 0))
+    check(tmp_path, dict.fromkeys(WORKER | SERVICE, ENDS), expectations)
+
+
+@pytest.mark.parametrize(("values", "count"), [("5x40", 0), ("5x35 6x4", 1), ("_x35 2x5", 2)])
+def test_only_the_dead_letters_of_the_time_range_are_new(tmp_path: Path, values: str, count: int) -> None:
+    series = {
+        'redbroker_client_records_dead_total{instance="s", topic="t", group="g"}': values,
+        'redbroker_partition_end_offset{topic="mails.dlq", partition="0"}': values,
+    }
+    queries = [query_of("overview", "New dead letters"), query_of("queues", "Jobs that became dead letters")]
+    check(tmp_path, WORKER | SERVICE | series, [(query, 200, count) for query in queries])
+
+
+def test_a_group_that_has_only_offsets_has_no_members(tmp_path: Path) -> None:
+    series = {'redbroker_group_lag_records{group="g", topic="t", partition="0"}': "5x9"}
+    check(tmp_path, series, [(query_of("groups", "Members"), 40, 0)])
