@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 
 from redbroker.admin.lag import rank_by_lag
 from redbroker.admin.reports.lag import LagRow
+from redbroker.base.retry_topics import RETRY_TOPIC as RETRY_TOPIC
 from redbroker.base.retry_topics import Reader as Reader
 from redbroker.base.retry_topics import find_retry_topics as find_retry_topics
 

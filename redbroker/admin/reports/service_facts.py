@@ -214,7 +214,7 @@ def _describe_member(name: str, group: Group, member: Any, read_topics: Sequence
 
 def _find_last_services(group: Group) -> dict[str, str]:
     """Return by topic the service that a group has last had there, also if its members are dead."""
-    services = {}
+    services: dict[str, str] = {}
     if isinstance(group, AssignedGroup):
         for member in group.members.values():
             if member.label is not None:
