@@ -22,7 +22,7 @@ SHOP_S = 75
 TRACE_S_MAX = 120
 PAGES = {
     "overview": "/",
-    "messages": "/topics/orders?by=field&field=customer&q=Chiara",
+    "messages": "/topics/orders?by=field&field=customer&q=Chiara&column=number&column=country&column=articles",
     "group": "/group?name=shipping",
     "dead-letters": "/dead-letters/orders.dlq",
     "audit": "/audit",
@@ -114,6 +114,10 @@ def main() -> None:
                 tab.request.post(f"{url}/topics/invoices/configs", form=retention, headers={"Origin": url})
                 for name, path in PAGES.items():
                     tab.goto(url + path)
+                    if name == "messages":
+                        tab.locator(".opener").nth(2).click()
+                        tab.locator(".opened .contents").wait_for()
+                        tab.locator(".tabs").evaluate("tabs => tabs.scrollIntoView()")
                     tab.wait_for_timeout(3_000)
                     tab.screenshot(path=IMAGES / f"console-{name}.png")
                 picture_of_a_user(browser, environment)

@@ -9,8 +9,8 @@ from itertools import islice
 import orjson
 from markupsafe import Markup, escape
 
-from redbroker.console.columns import build_field_column
-from redbroker.console.values import CONTROL_BYTES, DisplayedBytes
+from redbroker.console.search.columns import build_field_column
+from redbroker.console.values import CONTROL_BYTES, PREVIEW_CHARS, DisplayedBytes
 
 TOKENS_MAX = 10_000
 """The text after so many tokens has no colours. Browsers become slow with many more elements."""
@@ -24,6 +24,14 @@ TOKEN = re.compile(
 """It also finds a string whose end was cut off. `lastgroup` is the kind of the token, and its class in CSS."""
 JSON_START = re.compile(rb'\s*(\{\s*["}]|\[\s*["{\[\]]|\[\s*(-?[\d.]+|true|false|null)\s*[,\]])')
 """A log line such as `[2026-01-31] started` does not match."""
+ENVELOPES = (
+    (re.compile(rb'"specversion"'), re.compile(rb'"data"\s*:')),  # CloudEvents
+    (re.compile(rb'"before"\s*:\s*(null|\{)'), re.compile(rb'"after"\s*:\s*\{')),  # Debezium
+    (re.compile(rb'\A\s*\{\s*"schema"'), re.compile(rb'"payload"\s*:')),  # Kafka Connect
+)
+"""How to recognize an envelope, and where its content begins. A wrong guess only shows another part of the value."""
+ENVELOPE_BYTES = 32 << 10
+"""How far to look for these."""
 
 
 def colour_json(text: str) -> Markup:
@@ -41,16 +49,17 @@ def colour_content(displayed: DisplayedBytes, *, with_buttons: bool = False) -> 
     return _wrap_tokens(displayed.text, fields=FieldTracker() if with_buttons else None)
 
 
-def colour_preview(data: bytes, position: int = 0) -> Markup:
+def colour_preview(data: bytes, position: int) -> Markup:
     """Return one line that includes the byte at `position`, in colours if the data begin like JSON.
 
+    Without a position (-1), the line shows the beginning, or the content of an envelope, whose ids would fill it.
     It does not parse the data, because a list has many values, and each can have megabytes.
     """
     displayed = DisplayedBytes(data)
-    line = displayed.preview_at(position)
     if not JSON_START.match(data) or CONTROL_BYTES.search(data, 0, 1_000):
-        return escape(line)
-    start = displayed.find_preview_start(position)
+        return escape(displayed.preview_at(position))
+    start = _find_content(data) if position < 0 else displayed.find_preview_start(position)
+    line = displayed.preview_from(start)
     skipped = data[:start].replace(b"\\\\", b"").replace(b'\\"', b"")
     if skipped.count(b'"') % 2 == 0:
         return colour_json(line)
@@ -58,6 +67,16 @@ def colour_preview(data: bytes, position: int = 0) -> Markup:
     missing = '"\\' if skipped.endswith(b"\\") else '"'
     coloured = str(colour_json(missing + line.removeprefix("…")))
     return Markup("…" + coloured.replace(escape(missing), "", 1))
+
+
+def _find_content(data: bytes) -> int:
+    """Return where the content of an envelope begins, or 0 if there is no envelope or all fits into a preview."""
+    if len(data) <= PREVIEW_CHARS:
+        return 0
+    for mark, content in ENVELOPES:
+        if mark.search(data, 0, ENVELOPE_BYTES) and (match := content.search(data, 0, ENVELOPE_BYTES)):
+            return match.start()
+    return 0
 
 
 @dataclass

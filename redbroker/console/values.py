@@ -96,7 +96,10 @@ class DisplayedBytes:
 
         It begins shortly before that byte. If the position is near the start, or -1, this is the normal `preview`.
         """
-        start = self.find_preview_start(position)
+        return self.preview_from(self.find_preview_start(position))
+
+    def preview_from(self, start: int) -> str:
+        """Return a one-line preview that begins exactly at this byte."""
         if not start or not self.data:
             return self.preview
         return "…" + DisplayedBytes(self.data[start : start + 5 * PREVIEW_CHARS]).preview

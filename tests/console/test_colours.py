@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.console.colours import TOKENS_MAX, colour_content, colour_preview
-from redbroker.console.columns import Columns, find_fields, parse_value
+from redbroker.console.search.columns import Columns, find_fields, parse_value
 from redbroker.console.search.fields import FieldPath
 from redbroker.console.values import display_bytes
 
@@ -44,9 +44,9 @@ def test_each_kind_of_token_has_its_colour() -> None:
         ("word", "true"),
         ("word", "null"),
     ]
-    assert find_tokens(colour_preview(data)) == expected
+    assert find_tokens(colour_preview(data, -1)) == expected
     assert find_tokens(colour_content(display_bytes(data))) == expected
-    assert find_tokens(colour_preview(b'[2026-01-31] "started" 5')) == []
+    assert find_tokens(colour_preview(b'[2026-01-31] "started" 5', -1)) == []
 
 
 @given(st.dictionaries(st.text(), st.text(max_size=200) | st.integers()), st.integers(-1, 400), st.booleans())
@@ -62,6 +62,24 @@ def test_a_preview_that_begins_anywhere_has_the_right_colours() -> None:
         data = json.dumps({"before": 'x\\"' * 40, "n": [7] * 3, "s": "y" * padding, "needle": 5}).encode()
         tokens = find_tokens(colour_preview(data, data.index(b'"needle"')))
         assert tokens[-2:] == [("name", '"needle"'), ("number", "5")], padding
+
+
+def test_the_preview_of_an_envelope_shows_its_content_unless_a_search_has_found_something_else() -> None:
+    ids = {"id": "x" * 200}
+    schema = {"fields": [{"field": "before"}, {"field": "after"}], **ids}
+    change = {"before": ids, "after": {"total": 5}, "op": "u"}
+    for value, beginning in [
+        ({"specversion": "1.0", **ids, "data": {"total": 5}}, '…"data": {"total": 5}'),
+        (change, '…"after": {"total": 5}'),
+        ({"schema": schema, "payload": change}, '…"after": {"total": 5}'),
+        ({"schema": schema, "payload": {"total": 5}}, '…"payload": {"total": 5}'),
+        ({"before": ids, "after": None, "op": "d"}, '{"before": {"id"'),
+        ({"specversion": "1.0", "data": 5}, '{"specversion": "1.0", "data": 5}'),
+        ({**ids, "data": 5}, '{"id"'),
+    ]:
+        data = json.dumps(value).encode()
+        assert strip_colours(colour_preview(data, -1)).startswith(beginning)
+        assert strip_colours(colour_preview(data, 2)).startswith("{")
 
 
 @given(SHAPES)

@@ -19,7 +19,11 @@ from starlette.routing import Route
 from redbroker.base.errors import UsageError
 from redbroker.console.access import Permission
 from redbroker.console.colours import colour_content, colour_json, colour_preview
-from redbroker.console.columns import (
+from redbroker.console.context import get_console, load_topic
+from redbroker.console.pages.message import Message, get_partition_and_offset, read_message
+from redbroker.console.pages.trace import build_key_trace_url
+from redbroker.console.rendering import render_page
+from redbroker.console.search.columns import (
     FIELDS_MAX,
     Columns,
     build_header_column,
@@ -28,11 +32,8 @@ from redbroker.console.columns import (
     format_line,
     parse_value,
 )
-from redbroker.console.context import get_console, load_topic
-from redbroker.console.pages.message import Message, get_partition_and_offset, read_message
-from redbroker.console.pages.trace import build_key_trace_url
-from redbroker.console.rendering import render_page
 from redbroker.console.search.fields import FieldPath
+from redbroker.console.search.matching import EVERYTHING
 from redbroker.console.search.query import Query
 from redbroker.console.search.scanning import Match
 from redbroker.console.values import JSON_BYTES, display_bytes
@@ -56,8 +57,8 @@ MESSAGES_MAX = 50
 """How many messages one request may name."""
 HEADERS_MAX = 50
 """How many headers an opened row shows, and how many of each message are offered as columns."""
-SHORT_CHARS = 30
-"""Cells up to this length stay in one line."""
+SHORT_CHARS = 36
+"""Cells up to this length, that of a UUID, stay in one line."""
 MESSAGE_NAME = re.compile(r"([0-9]{1,10}):([0-9]{1,18})")
 
 
@@ -73,7 +74,7 @@ class Row(NamedTuple):
 
     partition: int
     record: Record
-    key: Markup
+    key: Cell
     value: Markup
     fields: list[Cell]
     """Empty if the row shows `value` in their place: no fields are chosen, or the value has none."""
@@ -96,7 +97,7 @@ def build_rows(console: Console, matches: list[Match], columns: Columns, locate:
         row = Row(
             partition=partition,
             record=record,
-            key=_format_bytes(console.decode_for_row(record, "key"), locate),
+            key=_build_cell(_format_bytes(console.decode_for_row(record, "key"), locate)),
             value=_format_bytes(console.decode_for_row(record, "value"), locate),
             fields=[] if value is None else [_build_field_cell(path.find(value)) for path in paths],
             headers=[_build_header_cell(record, name) for name in columns.headers],
@@ -114,10 +115,14 @@ def _parse_record(console: Console, record: Record) -> Any:
     return parse_value(decoded.json if decoded else record.value)
 
 
-def _format_bytes(data: bytes | None, locate: Callable[[bytes], int] = lambda data: 0) -> Markup:
+def _format_bytes(data: bytes | None, locate: Callable[[bytes], int] = EVERYTHING.locate) -> Markup:
     if not data:
         return Markup('<em class="quiet">{}</em>').format(display_bytes(data).kind)
     return colour_preview(data, locate(data))
+
+
+def _build_cell(content: Markup) -> Cell:
+    return Cell(content, "short" if len(content.striptags()) <= SHORT_CHARS else "long")
 
 
 def _build_field_cell(found: Iterator[Any]) -> Cell:
@@ -128,14 +133,13 @@ def _build_field_cell(found: Iterator[Any]) -> Cell:
     is_single = len(values) == 1
     first = values[0]
     if is_single and isinstance(first, str) and first.strip():
-        line = cut_line(first)
-        return Cell(escape(line), "short" if len(line) <= SHORT_CHARS else "long")
-    line = format_line(values)
-    if len(line) > SHORT_CHARS:
-        return Cell(colour_json(line), "long")
+        return _build_cell(escape(cut_line(first)))
+    cell = _build_cell(colour_json(format_line(values)))
     if is_single and first is None:
-        return Cell(colour_json(line), "short null")
-    return Cell(colour_json(line), "short numeric" if is_single and isinstance(first, bytes) else "short")
+        return cell._replace(kind="short null")
+    if is_single and isinstance(first, bytes):
+        return cell._replace(kind=f"{cell.kind} numeric")
+    return cell
 
 
 def _build_header_cell(record: Record, name: str) -> Cell:
@@ -146,7 +150,7 @@ def _build_header_cell(record: Record, name: str) -> Cell:
     content = Markup(", ").join(map(_format_bytes, values[:4]))
     if len(values) > 4:
         content += ", …"
-    return Cell(content, "short" if sum(len(value or b"") for value in values) <= SHORT_CHARS else "long")
+    return _build_cell(content)
 
 
 async def show_rows(request: Request) -> Response:

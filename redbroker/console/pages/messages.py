@@ -14,11 +14,11 @@ from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.console.access import Permission
-from redbroker.console.columns import COLUMNS_MAX
 from redbroker.console.context import get_console, get_user, is_from_console, load_topic
 from redbroker.console.pages.message_rows import Row, build_rows
 from redbroker.console.pages.streams import load_visible_applications
 from redbroker.console.rendering import render_page
+from redbroker.console.search.columns import COLUMNS_MAX
 from redbroker.console.search.query import UNKNOWN_OFFSET, Query
 from redbroker.console.search.scanning import Scan
 from redbroker.engine.health.status import COUNT_CALLS_MAX

@@ -48,7 +48,7 @@ class Pattern:
     """Takes the bytes of records and a start position, and returns the position of the next hit, or -1."""
     matches: Callable[[Record], bool]
     """Checks a record."""
-    locate: Callable[[bytes], int] = lambda data: 0
+    locate: Callable[[bytes], int] = lambda data: -1
     """Returns where a key or value matches, or -1."""
     prepare: Callable[[list[Record]], Awaitable[None]] | None = None
     """Loads what `matches` needs for these records. Raises KafkaError if it cannot."""

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 from redbroker.admin.moments import parse_time_ms
 from redbroker.base.errors import UsageError
-from redbroker.console.columns import Columns
+from redbroker.console.search.columns import Columns
 from redbroker.console.search.fields import build_field_pattern
 from redbroker.console.search.matching import Pattern, build_pattern
 

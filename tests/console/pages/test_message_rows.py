@@ -86,6 +86,7 @@ def test_the_cells_on_all_pages_are_what_json_reads(site: Site, count: int) -> N
             "t1, null",
         ]
     assert any(row[2] == "null" for row in cells.values())
+    assert read_cells(site.get("/topics/orders").text)[count - 1][0].startswith('…"data": {"flight"')
 
 
 ODD_VALUES = [
@@ -180,8 +181,8 @@ def test_a_person_chooses_columns_and_they_stay(site: Site, tab: Any) -> None:
     assert get_columns(tab) == ["data.flight", "sequence"]
 
     tab.get_by_role("link", name="Older messages").click()
+    tab.wait_for_url(lambda url: "at=" in url)
     wait_for_cells(tab, 0, [flight_names[0], str(2**64), "1"])
-    tab.wait_for_load_state()
     tab.get_by_role("button", name="Remove the column sequence").click()
     tab.get_by_label("Search").fill(str(2**64 + 65))
     tab.get_by_role("button", name="Show").click()

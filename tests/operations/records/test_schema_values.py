@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -137,6 +138,10 @@ def test_the_console_shows_json(valkey: Server, monkeypatch: pytest.MonkeyPatch)
         for path in PAGES:
             assert "PAID" in site.text(path)
         assert "key1" in site.text("/topics/orders/keys")
+        table = site.text("/topics/orders?from=start&column=id&column=total.cents")
+        assert re.findall(r"key\d (\d)", table) == ["1", "7", "3"]
+        assert 'data-column="total.cents"' in site.get("/topics/orders/fields?message=0:1").text
+        assert 'data-column="total.cents"' in site.get("/topics/orders/rows/0/1").text
         assert "Value Protobuf 13 B" in site.text("/topics/orders/messages/0/1")
         assert "&lt;b&gt;" in site.get("/topics/orders/messages/0/0").text
         assert "Value binary" in site.text("/topics/orders/messages/0/4")
