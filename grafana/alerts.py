@@ -28,7 +28,7 @@ class Alert(NamedTuple):
     - If one worker reports a series, use `kept`.
     - Each of the `causes` must fire before this alert, or at the same time.
 
-    An alert that `is_urgent` is evaluated more often, and sent sooner: a person knows within a minute.
+    An alert that `is_urgent` is evaluated more often, and sent sooner.
     """
 
     name: str
@@ -146,7 +146,8 @@ UNSENT_BEFORE = has_stopped(UNSENT, "instance, topic")
 REDIS_HAS_FAILED = has_fired("RedisDown|RedisRejectsWrites")
 APP_IS_DOWN = f"((up{{{APPS}}} == 0) or (redbroker_client_up == 0))"
 GROUPS_OF_APP = (
-    "group by (instance, group) (last_over_time(redbroker_client_partitions[10m])"
+    "group without (topic, application, alertname, alertstate, severity, system)"
+    " (last_over_time(redbroker_client_partitions[10m])"
     f" or {with_group('last_over_time(redbroker_streams_tasks[10m])')}"
     ' or ALERTS{alertname="AppDown", group!=""})'
 )
@@ -459,7 +460,7 @@ ALERTS = [
     ),
     Alert(
         "AppDown",
-        f"{APP_IS_DOWN} * on (instance) group_right (job) {GROUPS_OF_APP} or on (instance) {APP_IS_DOWN}",
+        f"({GROUPS_OF_APP} and on (job, instance) {APP_IS_DOWN}) or on (job, instance) {APP_IS_DOWN}",
         "1m",
         "critical",
         "App {{ $labels.instance }}{{ if $labels.group }} of group {{ $labels.group }}{{ end }}"

@@ -190,7 +190,7 @@ groups:
         labels: {severity: warning, system: redbroker}
         annotations: {summary: "Worker {{ $labels.instance }} has not updated its Redis metrics for a minute.", runbook: docs/guides/runbooks.md#metricsstale}
       - alert: AppDown
-        expr: "((up{job=\"redbroker-apps\"} == 0) or (redbroker_client_up == 0)) * on (instance) group_right (job) group by (instance, group) (last_over_time(redbroker_client_partitions[10m]) or label_replace(last_over_time(redbroker_streams_tasks[10m]), \"group\", \"$1\", \"application\", \"(.+)\") or ALERTS{alertname=\"AppDown\", group!=\"\"}) or on (instance) ((up{job=\"redbroker-apps\"} == 0) or (redbroker_client_up == 0))"
+        expr: "(group without (topic, application, alertname, alertstate, severity, system) (last_over_time(redbroker_client_partitions[10m]) or label_replace(last_over_time(redbroker_streams_tasks[10m]), \"group\", \"$1\", \"application\", \"(.+)\") or ALERTS{alertname=\"AppDown\", group!=\"\"}) and on (job, instance) ((up{job=\"redbroker-apps\"} == 0) or (redbroker_client_up == 0))) or on (job, instance) ((up{job=\"redbroker-apps\"} == 0) or (redbroker_client_up == 0))"
         for: 1m
         keep_firing_for: 3m
         labels: {severity: critical, system: redbroker}

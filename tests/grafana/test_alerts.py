@@ -1,0 +1,241 @@
+"""When alerts fire and which labels they have, by promtool, and which of them a real Alertmanager silences."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+from collections.abc import Iterator, Mapping, Sequence
+from graphlib import TopologicalSorter
+from pathlib import Path
+
+import httpx
+import pytest
+import yaml
+
+from grafana.alerts import ALERTS
+from tests.support.servers import free_port, wait_until
+from tests.support.tools import need
+
+ROOT = Path(__file__).parents[2]
+CONFIGURATION = ROOT / "grafana" / "alertmanager.yml"
+STEP_S = 5
+
+
+def check_firing(
+    folder: Path, series: Mapping[str, str], expected: Mapping[int, Sequence[str]], every_s: int = STEP_S
+) -> None:
+    """Assert which alerts fire after so many seconds. Each is written as `Name{labels}`. The series have 5 s steps."""
+    need("promtool")
+    checks = []
+    for at_s, alerts in expected.items():
+        samples = []
+        for alert in alerts:
+            name, labels = alert.split("{")
+            samples.append({"labels": f'{{alertname="{name}", {labels}', "value": 1})
+        query = 'group without (alertstate, severity, system) (ALERTS{alertstate="firing", system="redbroker"})'
+        checks.append({"expr": query, "eval_time": f"{at_s}s", "exp_samples": samples})
+    test = {
+        "interval": f"{STEP_S}s",
+        "input_series": [{"series": name, "values": values} for name, values in series.items()],
+        "promql_expr_test": checks,
+    }
+    rules = str(ROOT / "grafana" / "alerts.yml")
+    file = folder / "test.yml"
+    file.write_text(json.dumps({"rule_files": [rules], "evaluation_interval": f"{every_s}s", "tests": [test]}))
+    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_failing_writes_fire_after_30_seconds(tmp_path: Path) -> None:
+    series = {
+        'redbroker_redis_node_up{node="down"}': "0x20",
+        'redbroker_redis_rejects_writes{node="full", reason="memory"}': "1x20",
+        'redbroker_redis_rejects_writes{node="trimmed", reason="memory"}': "1 stale _ 1 stale _ 1 stale _ 1",
+    }
+    firing = [
+        'RedisDown{node="down"}',
+        'RedisRejectsWrites{node="full", reason="memory"}',
+        'RedisRejectsWrites{node="trimmed", reason="memory"}',
+    ]
+    check_firing(tmp_path, series, {25: [], 30: firing})
+
+
+def test_a_failover_or_restart_of_20_seconds_fires_nothing(tmp_path: Path) -> None:
+    series = {
+        'redbroker_redis_node_up{node="a"}': "1 0 0 0 0 1x30",
+        'redbroker_redis_rejects_writes{node="b", reason="loading"}': "_ 1 1 1 1 stale",
+    }
+    check_firing(tmp_path, series, {at_s: [] for at_s in range(0, 120, STEP_S)})
+
+
+def test_an_app_that_is_down_keeps_its_groups_and_the_labels_of_its_target(tmp_path: Path) -> None:
+    target = 'job="redbroker-apps", team="shop"'
+    series = {
+        f'up{{{target}, instance="a"}}': "1 0x200",
+        f'redbroker_client_partitions{{{target}, instance="a", group="billing", topic="orders"}}': "4 stale",
+        f'redbroker_client_partitions{{{target}, instance="a", group="billing", topic="refunds"}}': "4 stale",
+        f'redbroker_streams_tasks{{{target}, instance="a", application="clicks"}}': "4 stale",
+        f'up{{{target}, instance="sender"}}': "1 0x200",
+        f'up{{{target}, instance="running"}}': "1x200",
+        f'redbroker_client_partitions{{{target}, instance="running", group="mail", topic="orders"}}': "4x200",
+    }
+    firing = [
+        f'AppDown{{{target}, instance="a", group="billing"}}',
+        f'AppDown{{{target}, instance="a", group="clicks"}}',
+        f'AppDown{{{target}, instance="sender"}}',
+    ]
+    check_firing(tmp_path, series, {120: firing, 960: firing}, every_s=60)
+
+
+def test_a_stall_names_its_group_and_what_it_waits_for(tmp_path: Path) -> None:
+    series = {
+        'redbroker_client_stalled_seconds{instance="a", group="g", step="read"}': "70x30",
+        'redbroker_client_stalled_seconds{instance="a", group="g", step="commit"}': "70x30",
+        'redbroker_streams_stalled_seconds{instance="b", application="s", step="handle"}': "70x30",
+        'redbroker_client_outage_seconds{instance="c", group="g"}': "70x30",
+        'redbroker_client_outbox_up{instance="d"}': "0x30",
+        'redbroker_client_outbox_up{instance="restarted database"}': "1 0x8 1x30",
+    }
+    firing = [
+        'AppStalls{instance="a", group="g", waits_for="broker"}',
+        'AppStalls{instance="b", group="s", application="s", waits_for="handler"}',
+        'AppStalls{instance="c", group="g", waits_for="outage"}',
+        'AppStalls{instance="d", waits_for="outage"}',
+    ]
+    check_firing(tmp_path, series, {110: firing})
+
+
+def test_an_outbox_is_behind_if_events_fail_or_are_old(tmp_path: Path) -> None:
+    series = {}
+    for instance, failed, oldest_s in (("rejected", 1, 5), ("slow", 0, 200), ("busy", 0, 100)):
+        series[f'redbroker_client_outbox_up{{instance="{instance}"}}'] = "1x9"
+        series[f'redbroker_client_outbox_failed_events{{instance="{instance}"}}'] = f"{failed}x9"
+        series[f'redbroker_client_outbox_oldest_seconds{{instance="{instance}"}}'] = f"{oldest_s}x9"
+    check_firing(tmp_path, series, {10: [], 15: ['OutboxBehind{instance="rejected"}', 'OutboxBehind{instance="slow"}']})
+
+
+@pytest.mark.parametrize("has_outage", [True, False])
+def test_the_symptoms_of_an_outage_end_before_its_alert_but_a_loss_stays(tmp_path: Path, has_outage: bool) -> None:
+    series = {
+        'redbroker_redis_node_up{node="a"}': "0x24 1x99" if has_outage else "1x120",
+        'redbroker_client_records_failed_total{instance="a", topic="t"}': "0+1x24 24x99",
+        'redbroker_client_reruns_total{instance="a", cause="lost_lock"}': "0x24 1x99",
+        'redbroker_client_reruns_total{instance="a", cause="truncation"}': "0x24 1x99",
+    }
+    loss = 'AppRepeatsWork{instance="a", cause="truncation"}'
+    symptoms = ['AppCannotSend{instance="a", topic="t"}', 'AppRepeatsWork{instance="a", cause="lost_lock"}']
+    if has_outage:
+        down = 'RedisDown{node="a"}'
+        check_firing(tmp_path, series, {150: [down, loss, *symptoms], 270: [down, loss], 390: [loss]}, every_s=15)
+    else:
+        check_firing(tmp_path, series, {390: [loss, *symptoms]}, every_s=15)
+
+
+def test_causes_exist_and_form_no_cycle() -> None:
+    """Alerts that cause each other would all be silenced."""
+    causes = {alert.name: {cause.alert for cause in alert.causes} for alert in ALERTS}
+    assert set(TopologicalSorter(causes).static_order()) == causes.keys()
+
+
+@pytest.fixture
+def alertmanager(tmp_path: Path) -> Iterator[httpx.Client]:
+    """An Alertmanager with the shipped configuration, and the receiver that the guide shows."""
+    need("prometheus-alertmanager")
+    guide = (ROOT / "docs" / "guides" / "monitoring.md").read_text()
+    [receivers] = re.findall(r"```yaml\n(receivers:.*?)```", guide, re.S)
+    own_receivers = receivers.replace(":5001/", f":{free_port()}/")
+    file = tmp_path / "alertmanager.yml"
+    file.write_text(json.dumps(yaml.safe_load(CONFIGURATION.read_text()) | yaml.safe_load(own_receivers)))
+    address = f"127.0.0.1:{free_port()}"
+    options = [f"--config.file={file}", f"--storage.path={tmp_path}", f"--web.listen-address={address}"]
+    process = subprocess.Popen(["prometheus-alertmanager", *options, "--cluster.listen-address="])
+
+    def is_ready() -> bool:
+        try:
+            return client.get("status").is_success
+        except httpx.TransportError:
+            return False
+
+    try:
+        with httpx.Client(base_url=f"http://{address}/api/v2/", trust_env=False) as client:
+            wait_until(is_ready)
+            yield client
+    finally:
+        process.terminate()
+        process.wait(20)
+
+
+INCIDENTS = {
+    "stuck handler": (
+        [
+            "AppUnhealthy instance=a",
+            "GroupStandsStill group=other",
+            "AppStalls instance=b group=third waits_for=outage",
+            "AppBuriesRecords group=g topic=t",
+        ],
+        [
+            "AppStalls instance=a group=g waits_for=handler",
+            "GroupStandsStill group=g",
+            "GroupLagsBehind group=g topic=t",
+            "AppLagsBehind group=g topic=t",
+        ],
+    ),
+    "service down": (
+        ["AppDown instance=a group=g", "AppDown instance=sender", "QueueFallsBehind group=other"],
+        ["QueueFallsBehind group=g"],
+    ),
+    "Redis full": (
+        [
+            "RedisRejectsWrites node=a reason=memory",
+            "RedisMemoryHigh node=b",
+            "AppDown instance=b",
+            "AppStalls instance=c group=g waits_for=outage",
+            "AppRepeatsWork instance=a cause=truncation",
+        ],
+        ["RedisMemoryHigh node=a", "AppStalls instance=a waits_for=broker", "AppCannotSend instance=a topic=t"],
+    ),
+    "Redis down": (
+        ["RedisDown node=a", "RedisRejectsWrites node=c reason=memory", "RedisLostData"],
+        ["RedisRejectsWrites node=b reason=cluster", "MetricsStale instance=w", "OutboxBehind instance=a"],
+    ),
+    "worker down": (
+        ["WorkerDown instance=w", "AppStalls instance=b group=g waits_for=handler"],
+        ["WorkersMissing", "AppStalls instance=a waits_for=broker"],
+    ),
+    "outbox": (
+        ["OutboxBehind instance=a", "AppCannotSend instance=b topic=t"],
+        ["AppCannotSend instance=a topic=t"],
+    ),
+    "rules of another system": (["RedisDown node=a system=cache", "GroupStandsStill group=g"], []),
+}
+"""The alerts that are sent, and those that are silenced. Each is its name and its labels."""
+
+
+def test_a_cause_silences_its_symptoms_and_nothing_else(alertmanager: httpx.Client) -> None:
+    """All incidents happen at once, each in a cluster of its own."""
+    expected = set()
+    for cluster, (sent, silenced) in INCIDENTS.items():
+        expected.update((cluster, alert) for alert in sent)
+        for alert in (*sent, *silenced):
+            name, *pairs = alert.split()
+            labels = {"alertname": name, "system": "redbroker", "cluster": cluster}
+            labels.update(pair.split("=") for pair in pairs)
+            alertmanager.post("alerts", json=[{"labels": labels, "annotations": {"id": alert}}]).raise_for_status()
+
+    def list_sent() -> set[tuple[str, str]]:
+        alerts = alertmanager.get("alerts", params={"inhibited": "false"}).json()
+        return {(alert["labels"]["cluster"], alert["annotations"]["id"]) for alert in alerts}
+
+    wait_until(lambda: list_sent() <= expected)
+    assert list_sent() == expected
+
+
+@pytest.mark.parametrize("name", ["prometheus.yml", "prometheus-secure.yml"])
+def test_prometheus_sends_alerts_to_the_alertmanager_of_the_compose_file(name: str) -> None:
+    [alertmanagers] = yaml.safe_load((ROOT / "grafana" / name).read_text())["alerting"]["alertmanagers"]
+    [target] = alertmanagers["static_configs"][0]["targets"]
+    host, port = target.split(":")
+    service = yaml.safe_load((ROOT / "docker-compose.yml").read_text())["services"][host]
+    assert [mapping.rpartition(":")[2] for mapping in service["ports"]] == [port]
+    assert any(volume.startswith("./grafana/alertmanager.yml:") for volume in service["volumes"])
