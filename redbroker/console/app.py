@@ -38,6 +38,7 @@ from redbroker.console.pages import (
     quotas,
     rerunning,
     resending,
+    services,
     streams,
     topic,
     topic_changes,
@@ -77,8 +78,8 @@ NO_MEMORY = "This page needs more memory than the console may use; fix: show few
 
 PAGE_MODULES = (
     acls, audit, charts, dead_letters, dismissing, find, group_changes, group_rename, groups, keys, memory, message,
-    message_rows, messages, overview, produce, queues, quotas, rerunning, resending, streams, topic, topic_changes,
-    topics, trace, transactions, users,
+    message_rows, messages, overview, produce, queues, quotas, rerunning, resending, services, streams, topic,
+    topic_changes, topics, trace, transactions, users,
 )  # fmt: skip
 
 

@@ -23,3 +23,9 @@ def test_a_long_name_can_break_between_its_words_and_stays_text(name: str, marku
 def test_a_value_can_break_between_its_fields_and_stays_text() -> None:
     markup = TEMPLATES.from_string("{{ value | breakable_value }}").render(value='{"at":"12:30","<b>":1}')
     assert markup.replace("&#34;", '"') == '{"at":<wbr>"12:30",<wbr>"&lt;b&gt;":<wbr>1}'
+
+
+def test_a_rate_has_few_characters_and_is_zero_only_without_traffic() -> None:
+    rates = [0, 0.001, 0.034, 0.9999, 4.24, 9.99, 420.4, 999.7, 4_240, 123_456, 999_999, 4.2e6]
+    text = TEMPLATES.from_string("{{ rates | map('rate') | join(' ') }}").render(rates=rates)
+    assert text == "0 0.01 0.03 1 4.2 10 420 1k 4.2k 123k 1M 4.2M"

@@ -35,7 +35,7 @@ NAME_CHARS_MAX = 249
 GROUPS_AT_ONCE = 50
 WAIT_S = 1.0
 COMMAND_HINT = re.compile(r"; `redbroker \w+ list` shows all \w+\.$")
-PAGES = ("topics", "groups", "queues", "streams", "dead-letters", "transactions", "access", "audit")
+PAGES = ("services", "topics", "groups", "queues", "streams", "dead-letters", "transactions", "access", "audit")
 
 
 class Link(NamedTuple):

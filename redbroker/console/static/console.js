@@ -3,7 +3,7 @@
 "use strict";
 
 const HOME = document.querySelector(".brand").pathname;  // not / behind a proxy with a path
-const PAGES = { o: "", t: "topics", g: "groups", q: "queues", d: "dead-letters" };
+const PAGES = { o: "", s: "services", t: "topics", g: "groups", q: "queues", d: "dead-letters" };
 let pendingKey = "";  // "g", if that was the last key
 
 document.addEventListener("keydown", (event) => {
