@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.machines.reconciliation import Member, get_label
@@ -20,14 +20,6 @@ class Process(NamedTuple):
     name: str | None
     """`host:pid`."""
     members: list[MemberRow]
-
-
-class Service(NamedTuple):
-    """A service that runs, with its processes (`host:pid`) and the groups and queues in which they are members."""
-
-    name: str
-    processes: list[str]
-    groups: list[str]
 
 
 def list_running_labels(group: Group) -> list[MemberLabel | None]:
@@ -56,18 +48,3 @@ def list_processes(members: Iterable[MemberRow]) -> list[Process]:
         own_members = sorted(members_by_process[service, process], key=lambda member: member.get("handler") or "")
         named.append(Process(service, process, own_members))
     return named + unnamed
-
-
-def list_services(labels_by_group: Mapping[str, Sequence[MemberLabel | None]]) -> list[Service]:
-    """Return the services that have members in these groups, sorted by name."""
-    processes_by_service: dict[str, set[str]] = {}
-    groups_by_service: dict[str, set[str]] = {}
-    for group, labels in labels_by_group.items():
-        for label in labels:
-            if label is not None:
-                processes_by_service.setdefault(label.service, set()).add(label.process)
-                groups_by_service.setdefault(label.service, set()).add(group)
-    return [
-        Service(name, sorted(processes_by_service[name]), sorted(groups_by_service[name]))
-        for name in sorted(processes_by_service)
-    ]

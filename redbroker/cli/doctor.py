@@ -1,4 +1,4 @@
-"""`redbroker doctor`: checks whether this storage can lose records, and shows the command that fixes each risk."""
+"""`redbroker doctor`: checks whether this storage can lose records, and what needs a person now."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ import typer
 
 from redbroker.base import earlier_names
 from redbroker.base.errors import UsageError
+from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
 from redbroker.cli.output import make_console, print_json
 from redbroker.cli.running import load_redis_settings, run
@@ -19,6 +20,7 @@ from redbroker.cli.shared import Format, FormatOption, StorageOption, run_over_r
 if TYPE_CHECKING:
     from redbroker.admin.over_redis import OverRedis
     from redbroker.engine.redis.checks import Finding
+    from redbroker.operations.doctor.attention import Incident
     from redbroker.operations.doctor.findings import StorageFacts
     from redbroker.settings.config import Settings
 
@@ -51,6 +53,8 @@ def command(
 ) -> None:
     """Check the storage's settings: show what can be lost, and the command that fixes it.
 
+    It also names what needs a person now, such as a stopped service or open dead letters. That changes no exit code.
+
     Exit code 0: no risk found, except a shared database or a past loss. 3: records can be lost. 1: the check failed.
     """
     settings = load_redis_settings(storage)
@@ -66,7 +70,8 @@ def command(
         _forget_worker(settings, forget_worker)
     if forget_losses:
         run_over_redis(settings, _forget_losses)
-    facts, storage_findings = run(examine(settings))
+    facts, storage_findings = run(examine(settings, finds_incidents=True))
+    incidents = facts.pop("attention", [])
     facts["python"] = describe_interpreter()
     findings = [*storage_findings, *settings_findings]
     if fail_on_losses:
@@ -77,9 +82,10 @@ def command(
         rows = [_build_json_row(finding) for finding in findings]
         advice = [row for row in rows if row["level"] == "advice"]
         risks_and_notes = [row for row in rows if row["level"] != "advice"]
-        print_json({**facts, "findings": risks_and_notes, "advice": advice})
+        attention = [{key: getattr(incident, key) for key in INCIDENT_KEYS} for incident in incidents]
+        print_json({**facts, "findings": risks_and_notes, "advice": advice, "attention": attention})
     else:
-        _print_report(facts, findings, strict=strict)
+        _print_report(facts, findings, incidents, strict=strict)
     if risks or (strict and any(finding.level == "note" for finding in findings)):
         raise typer.Exit(EXIT_AT_RISK)
 
@@ -135,14 +141,15 @@ def _print_acl(settings: Settings, user: RedisUser) -> None:
 
 
 EXIT_AT_RISK = 3
+INCIDENT_KEYS = ("kind", "subject", "name", "sentence", "effect", "fix")
 ATTRIBUTE_BY_JSON_KEY = {
     **{name: name for name in ("level", "server", "sentence", "loses", "fix")},
     **earlier_names.FINDINGS,
 }
 
 
-def _print_report(facts: StorageFacts, findings: list[Finding], *, strict: bool) -> None:
-    """Print the facts, the findings with their fixes, and a verdict. With `strict`, notes count as failures."""
+def _print_report(facts: StorageFacts, findings: list[Finding], incidents: list[Incident], *, strict: bool) -> None:
+    """Print the facts, the findings, the incidents, and a verdict. With `strict`, notes count as failures."""
     from rich.text import Text
 
     from redbroker.operations.doctor.findings import group_alike_findings
@@ -163,19 +170,29 @@ def _print_report(facts: StorageFacts, findings: list[Finding], *, strict: bool)
             screen.print("        This risk does not change the exit code.")
     if any(finding.fix.startswith("CONFIG SET") for finding, _ in grouped_findings):
         screen.print("CONFIG SET lasts until the server restarts; CONFIG REWRITE keeps it.")
+    for incident in incidents:
+        screen.print(Text.assemble(("! now ", "yellow"), f"  {escape_controls(incident.sentence)}"))
+        screen.print(f"        {escape_controls(incident.effect)}")
+        if incident.fix:
+            screen.print(Text.assemble("        see: ", (incident.fix, "bold")))
     levels = [finding.level for finding, _ in grouped_findings]
-    risk_count = levels.count("risk")
-    note_count = levels.count("note")
+    verdict, style = _choose_verdict(levels.count("risk"), levels.count("note"), len(incidents), strict=strict)
+    screen.print(verdict, style=style)
+
+
+def _choose_verdict(risk_count: int, note_count: int, incident_count: int, *, strict: bool) -> tuple[str, str]:
+    """Return the last line of the report, and its colour."""
+    problems = f"{format_count(incident_count, 'problem')} that {'needs' if incident_count == 1 else 'need'} a person"
+    ending = f", and {problems}" if incident_count else ""
     if risk_count:
-        screen.print(format_count(risk_count, "risk"), style="red")
-    elif strict and note_count:
-        screen.print(
-            f"no risk found, but {format_count(note_count, 'note')}, which --strict does not accept", style="red"
-        )
-    elif note_count:
-        screen.print("✓ no risk found, apart from the notes above", style="yellow")
-    else:
-        screen.print("✓ no risk found", style="green")
+        return format_count(risk_count, "risk") + ending, "red"
+    if strict and note_count:
+        return f"no risk found, but {format_count(note_count, 'note')}, which --strict does not accept{ending}", "red"
+    if incident_count:
+        return f"{problems}; the storage has no risk", "yellow"
+    if note_count:
+        return "✓ no risk found, apart from the notes above", "yellow"
+    return "✓ no risk found", "green"
 
 
 def _format_facts(facts: StorageFacts) -> list[str]:

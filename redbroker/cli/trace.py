@@ -15,6 +15,7 @@ from redbroker.cli.tuning import tune
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
     from redbroker.operations.trace.lines import Timeline
+    from redbroker.operations.trace.outboxes import WaitingOutbox
     from redbroker.operations.trace.search import Search
 
 STEP_S = 0.2
@@ -39,8 +40,9 @@ def command(
     It searches the newest records first, and says how far it has looked. It changes nothing.
     """
     from redbroker.cli.consume import warn_of_registry
-    from redbroker.cli.trace_view import build_document, describe_search, render_timeline
+    from redbroker.cli.trace_view import build_document, describe_outboxes, describe_search, render_timeline
     from redbroker.operations.records.schema_values import SchemaValues
+    from redbroker.operations.trace.outboxes import load_waiting_outboxes
     from redbroker.operations.trace.query import Query
     from redbroker.operations.trace.search import open_search
     from redbroker.operations.trace.timeline import build_timeline
@@ -50,18 +52,18 @@ def command(
     schemas = SchemaValues(settings)
     schemas.import_formats()
 
-    async def trace(cluster: Cluster) -> tuple[Search, Timeline]:
+    async def trace(cluster: Cluster) -> tuple[Search, Timeline, list[WaitingOutbox]]:
         search = await open_search(cluster, query, cursor, may_read=cluster.is_readable)
         await _search_with_progress(search, seconds)
         timeline = await build_timeline(cluster, search, may_read=cluster.is_readable)
         if problem := await schemas.load(line.record for line in timeline.lines):
             warn_of_registry(problem)
-        return search, timeline
+        return search, timeline, await load_waiting_outboxes(cluster)
 
     tune()  # saves a sixth of the time if each record has its own batch
-    search, timeline = run_with_cluster(settings, trace)
+    search, timeline, outboxes = run_with_cluster(settings, trace)
     if output is Format.JSON:
-        print_json(build_document(search, timeline, schemas))
+        print_json(build_document(search, timeline, outboxes, schemas))
     else:
         screen = make_console()
         for text in render_timeline(search, timeline, schemas):
@@ -69,7 +71,7 @@ def command(
         if not timeline.lines:
             summary = "no record could be searched" if search.progress.is_blocked else "nothing found"
             print(add_storage_name(summary, settings))
-        for sentence in describe_search(search, timeline):
+        for sentence in (*describe_outboxes(outboxes), *describe_search(search, timeline)):
             screen.print(sentence, soft_wrap=True)  # a cursor must stay in one line
     progress = search.progress
     if not (progress.is_finished or progress.is_full or search.can_step):

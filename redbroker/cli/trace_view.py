@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from rich.text import Text
@@ -13,6 +13,7 @@ from redbroker.base.logs import escape_controls, to_string_or_base64
 from redbroker.base.units import format_count
 from redbroker.cli.consume import build_decoded_fields
 from redbroker.operations.trace.lines import DONE_MEANING, RecordPosition
+from redbroker.operations.trace.outboxes import LIST_COMMAND, WaitingOutbox
 
 if TYPE_CHECKING:
     from redbroker.operations.records.schema_values import SchemaValues
@@ -135,6 +136,14 @@ def _describe_repair(line: Line, outcome: Outcome, letter_arguments: str) -> Ite
         yield f"        {outcome.repair_warning}"
 
 
+def describe_outboxes(outboxes: Sequence[WaitingOutbox]) -> Iterator[str]:
+    """Yield a sentence for each outbox that is behind, and the command that shows its events."""
+    for waiting in outboxes:
+        yield f"note: {escape_controls(waiting.sentence)}"
+    if outboxes:
+        yield f"to see the events of an outbox, run with the code of its service: {LIST_COMMAND}"
+
+
 def describe_search(search: Search, timeline: Timeline) -> Iterator[str]:
     """Yield sentences that say how far the search has looked, what it may lack, and how to go on."""
     progress = search.progress
@@ -168,7 +177,9 @@ def describe_search(search: Search, timeline: Timeline) -> Iterator[str]:
         yield f"to go on, add: --continue {search.cursor}"
 
 
-def build_document(search: Search, timeline: Timeline, schemas: SchemaValues) -> dict[str, Any]:
+def build_document(
+    search: Search, timeline: Timeline, outboxes: Sequence[WaitingOutbox], schemas: SchemaValues
+) -> dict[str, Any]:
     """Return the JSON form of a trace. Records have the fields of `consume --format json`."""
     progress = search.progress
     places = _map_places(search)
@@ -183,6 +194,7 @@ def build_document(search: Search, timeline: Timeline, schemas: SchemaValues) ->
         "searched_back_to_ms": progress.searched_back_to_ms,
         "unreadable_topics": progress.unreadable_topics,
         "warnings": [*progress.faults, *timeline.notes],
+        "outboxes_behind": [{"service": service, **outbox} for service, outbox in outboxes],
         "done_means": DONE_MEANING,
     }
 

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NoReturn
 from urllib.parse import quote, unquote
 
 from redbroker.admin.caller import Caller
+from redbroker.admin.reports import ReportRequest
 from redbroker.base.errors import KafkaError, UsageError, hide_redis_addresses
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, create_authorizer
@@ -119,6 +120,12 @@ class ConsoleUser(Caller):
     def redact(self, error: str) -> str:
         """Return an error message without the addresses of Redis servers, unless the user may know the cluster."""
         return error if self.sees_cluster else hide_redis_addresses(error)
+
+    def build_report_request(self) -> ReportRequest:
+        """Return a request for a report about all topics and groups, limited to what the user may see."""
+        return ReportRequest(
+            sees_topic=self.sees_topic, sees_group=self.sees_group, redact_error=self.redact, allows=self.allows
+        )
 
     def may_change(self, permission: Permission, name: str) -> bool:
         """Return True if the user may change the resource in the console."""

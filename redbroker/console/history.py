@@ -21,16 +21,16 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.lag import rank_by_lag
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
-from redbroker.admin.services import list_running_labels
+from redbroker.admin.reports.service_facts import ServiceFacts, load_service_facts
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.health.memory import RecentMemory
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
+    from redbroker.engine.groups.lag import GroupLag
     from redbroker.engine.health.status import PartitionStatus
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.machines.member_label import MemberLabel
 
 
 log = logging.getLogger(__name__)
@@ -44,6 +44,7 @@ CPU_SHARE_MAX = 0.02
 FRESH_S = 1.0
 """Pages use samples up to this age. If they need a newer one, they wait `WAIT_S` for it."""
 WAIT_S = 1.0
+FACTS_WAIT_S = 1.0
 OVERDUE_S = 10.0
 PARTITIONS_MAX = 50_000
 """Partitions of topics, and of groups, in a sample. Those of further topics and groups are left out."""
@@ -53,8 +54,7 @@ ALL_TOPICS = ""
 
 Logs = Mapping[str, Sequence["PartitionStatus | None"]]
 """The partitions of each topic. None: Redis did not reply."""
-Labels = Mapping[str, Sequence["MemberLabel | None"]]
-"""The label of each running member, by group. None: it has no label."""
+GroupLags = Mapping[str, "GroupLag | KafkaError"]
 
 
 class TopicState(NamedTuple):
@@ -78,7 +78,7 @@ class Sample(NamedTuple):
     logs: Logs
     topics: Mapping[str, TopicState]
     lag_rows: Sequence[LagRow]
-    labels: Labels
+    group_lags: GroupLags
     is_complete: bool = False
     """False if Redis has not answered all requests."""
 
@@ -131,7 +131,7 @@ def create_steady_clock() -> Callable[[], float]:
 class History:
     """Samples the logs of all topics and the lag of all groups, and keeps the last hour for lists and charts.
 
-    `run` takes samples regularly, and `refresh` takes one for a page. The other public methods do not call Redis.
+    `run` takes samples regularly, and `refresh` takes one for a page. Only these and `load_service_facts` call Redis.
     """
 
     def __init__(
@@ -145,7 +145,7 @@ class History:
         self._now_s = create_steady_clock() if now_s is None else now_s
         self.since_s = self._now_s()
         """Since when there are samples, in seconds since 1970."""
-        self._newest = Sample(time_s=0.0, logs={}, topics={}, lag_rows=(), labels={})
+        self._newest = Sample(time_s=0.0, logs={}, topics={}, lag_rows=(), group_lags={})
         self._previous = self._newest
         self._recent_memory = RecentMemory(engine.storage, engine.settings.key_prefix)
         self.memory: Mapping[str, Sequence[int | None]] = {}
@@ -158,6 +158,9 @@ class History:
         self._cost_s = 0.0
         """The CPU time that the newest sample took."""
         self._sampling: asyncio.Task[None] | None = None
+        self._facts_load: asyncio.Task[ServiceFacts | None] | None = None
+        self._facts_sample = self._newest
+        """The sample with which `_facts_load` has begun."""
 
     # --- read --------------------------------------------------------------------------------------------------
 
@@ -175,11 +178,6 @@ class History:
     def lag_rows(self) -> Sequence[LagRow]:
         """The rows of `redbroker lag` at the newest sample, the largest lag first."""
         return self._newest.lag_rows
-
-    @property
-    def labels(self) -> Labels:
-        """The labels of the members of each group at the newest sample."""
-        return self._newest.labels
 
     @property
     def is_current(self) -> bool:
@@ -241,11 +239,32 @@ class History:
         finally:
             if self._sampling is not None:
                 self._sampling.cancel()
+            if self._facts_load is not None:
+                self._facts_load.cancel()
 
     async def refresh(self) -> None:
         """Sample now, unless the newest sample is fresh enough. Waits at most `WAIT_S`."""
         if self._now_s() >= self._compute_next_sample_s(FRESH_S):
             await asyncio.wait({self._start_or_join_sample()}, timeout=WAIT_S)
+
+    async def load_service_facts(self) -> ServiceFacts | None:
+        """Return the facts for the map of services, with the lags of the newest sample. Waits at most `FACTS_WAIT_S`.
+
+        They are loaded once for each sample, and only if a page asks. Return None if they cannot be read in time.
+        """
+        if self._facts_load is None or (self._facts_load.done() and self._facts_sample is not self._newest):
+            self._facts_sample = self._newest
+            self._facts_load = asyncio.create_task(self._read_service_facts(self._newest.group_lags))
+        facts_load = self._facts_load
+        await asyncio.wait({facts_load}, timeout=FACTS_WAIT_S)
+        return facts_load.result() if facts_load.done() else None
+
+    async def _read_service_facts(self, group_lags: GroupLags) -> ServiceFacts | None:
+        try:
+            return await load_service_facts(self._engine, group_lags)
+        except KafkaError as error:
+            log.debug("The services are not known: %s", error)
+            return None
 
     def _compute_next_sample_s(self, interval_s: float) -> float:
         """Return when the next sample may begin: `interval_s` after the newest, or later if it took much CPU time."""
@@ -263,11 +282,11 @@ class History:
         began_s = self._cpu_s()
         logs: Logs = {}
         lags: dict[str, list[LagRow]] = {}
-        labels: Labels = {}
+        group_lags: GroupLags = {}
         is_complete = False
         try:
             logs = await self._read_logs()
-            lags, labels, is_complete = await self._read_lags()
+            lags, group_lags, is_complete = await self._read_lags()
         except KafkaError as error:
             log.debug("A sample is missing: %s", error)
         except Exception:
@@ -288,7 +307,7 @@ class History:
                 is_complete = False
         lag_rows = sorted(chain.from_iterable(lags.values()), key=rank_by_lag)
         self._previous = previous
-        self._newest = Sample(time_s, logs, topics, lag_rows, labels, is_complete)
+        self._newest = Sample(time_s, logs, topics, lag_rows, group_lags, is_complete)
         # Pages cause extra samples, but charts get only about one point per `INTERVAL_S`. The factor is a tolerance for
         # a sample that comes slightly early.
         if time_s - self._charted_s >= INTERVAL_S * 0.9:
@@ -315,11 +334,11 @@ class History:
         self.memory = memory
         return logs
 
-    async def _read_lags(self) -> tuple[dict[str, list[LagRow]], Labels, bool]:
-        """Return the lag rows and the labels of each group up to `PARTITIONS_MAX`, and whether Redis has sent all."""
+    async def _read_lags(self) -> tuple[dict[str, list[LagRow]], GroupLags, bool]:
+        """Return the lag rows and the lags of each group up to `PARTITIONS_MAX`, and whether Redis has sent all."""
         all_names = sorted(group.name for group in await self._engine.groups.list())
         rows_by_group: dict[str, list[LagRow]] = {}
-        labels_by_group: dict[str, list[MemberLabel | None]] = {}
+        group_lags: dict[str, GroupLag | KafkaError] = {}
         partitions_left = PARTITIONS_MAX
         is_complete = True
         for names in split_into_chunks(all_names[: self._engine.settings.metrics_groups_max], GROUPS_AT_ONCE):
@@ -328,13 +347,12 @@ class History:
             if partitions_left <= 0:  # the limit may have cut off partitions of these groups, so omit them
                 break
             for name, lag in zip(names, lags, strict=True):
+                group_lags[name] = lag
                 if isinstance(lag, KafkaError):
                     is_complete = False
                     continue
                 rows_by_group[name] = build_lag_rows(name, lag)
-                if lag.group is not None:
-                    labels_by_group[name] = list_running_labels(lag.group)
-        return rows_by_group, labels_by_group, is_complete
+        return rows_by_group, group_lags, is_complete
 
     def _add_to_charts(self, time_s: float, logs: Logs, lags: Mapping[str, list[LagRow]]) -> None:
         """Add a point to the charts of each topic and group that could be read completely, and of all topics."""

@@ -169,8 +169,10 @@ def test_the_console_shows_services_as_text_and_only_in_groups_that_the_user_may
 
     site.run(join_without_label)
     overview = get_page("root", "/")
-    assert list_cells(overview, "services") == [[name, ", ".join(processes), "billing, mails"]]
-    assert "and 1 unnamed member" in overview
+    assert list_cells(overview, "services") == [
+        [name, "running", "2", "billing, mails"],
+        ["mails", "running", "1", "mails"],
+    ]
 
     group_page = get_page("root", "/group?name=billing")
     assert "in 2 processes" in group_page
@@ -194,6 +196,6 @@ def test_the_console_shows_services_as_text_and_only_in_groups_that_the_user_may
     assert "billing" not in get_page("alice", "/find?q=shop")
     assert "shop" not in get_page("alice", "/")
     site.run(partial(allow, name="billing", kind=ResourceType.GROUP, operation=Operation.DESCRIBE))
+    site.run(partial(allow, name="orders", kind=ResourceType.TOPIC, operation=Operation.DESCRIBE))
     overview = get_page("alice", "/")
-    assert list_cells(overview, "services") == [[name, ", ".join(processes), "billing"]]
-    assert "unnamed" not in overview
+    assert list_cells(overview, "services") == [[name, "running", "2", "billing"]]

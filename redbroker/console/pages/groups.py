@@ -88,11 +88,10 @@ async def show_groups(request: Request) -> Response:
 
 async def _load_dead_letters(console: Console, user: ConsoleUser) -> dict[str | None, list[DeadLetterRow]] | None:
     """Return the open dead letters that the user may read, by group. Return None if they cannot be read in time."""
-    report_request = ReportRequest(sees_group=user.sees_group, allows=user.allows)
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(DEAD_LETTERS_WAIT_S):
             rows_by_group: dict[str | None, list[DeadLetterRow]] = {}
-            for row in await load_open_dead_letters(console.engine, report_request):
+            for row in await load_open_dead_letters(console.engine, user.build_report_request()):
                 rows_by_group.setdefault(row["group"], []).append(row)
             return rows_by_group
     return None

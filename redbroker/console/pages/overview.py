@@ -7,15 +7,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import time
-from typing import TYPE_CHECKING, Any
+from collections import defaultdict
+from typing import TYPE_CHECKING, Any, get_args
 
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
 from redbroker.admin.folding import find_retry_topics, fold_lag_rows, list_readers
 from redbroker.admin.renames import load_visible_renames
-from redbroker.admin.services import list_services
+from redbroker.admin.reports.dead_letters import DeadLetterRow, load_open_dead_letters
+from redbroker.admin.reports.service_facts import ServiceFacts
+from redbroker.admin.reports.service_health import Health as ServiceHealth
+from redbroker.admin.reports.services import ServiceMap, build_service_map
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.broker.authorizer import CLUSTER_NAME
@@ -28,20 +31,17 @@ from redbroker.console.pages.problems import (
     Verdict,
     find_checkup_problems,
     find_cluster_problems,
-    find_dead_letter_problems,
     find_group_problems,
     find_loss_problems,
+    find_work_problems,
     hide_cluster_details,
 )
 from redbroker.console.rendering import render_page
 from redbroker.engine.health.losses import SHOWN_DAYS, Loss
+from redbroker.engine.keys import MetaKeys
 from redbroker.engine.quorum.overview import Overview
 from redbroker.engine.quorum.overview import read_overview as voters_overview
-from redbroker.operations.dead_letters.letters import (
-    USUAL_DEAD_LETTER_TOPIC,
-    count_dead_letters,
-    find_dead_letter_topics,
-)
+from redbroker.engine.tier.failures import was_recovered
 from redbroker.operations.doctor.exposure import find_expiring_certificates
 from redbroker.operations.doctor.findings import Finding, group_alike_findings
 from redbroker.operations.doctor.quorum_health import STOPPED, Health, assess_health
@@ -57,12 +57,10 @@ if TYPE_CHECKING:
 
 
 ROWS = 8
-"""Topics, groups and workers that the page lists. The other pages have all."""
-SERVICES_MAX = 50
+"""Services, topics, groups and workers that the page lists. The other pages have all."""
 WAIT_S = 1.0
-NEW_DEAD_LETTERS_S = 600
-"""The overview reports a dead-letter topic only if its newest message is at most this old."""
 TIME_DIGITS_MAX = 19
+NO_FACTS = ServiceFacts(now_ms=0, topics=frozenset(), groups={})
 NO_VOTER = Health(STOPPED, "no voter replies, so no other master can be selected")
 
 
@@ -73,14 +71,20 @@ async def show_overview(request: Request) -> Response:
     engine = console.engine
     history = console.history
     sees_cluster = user.sees_cluster
-    masters, shards, missing_workers, losses, renamed_readers, _ = await asyncio.gather(
+    masters, shards, missing_workers, losses, renamed_readers, dead_letters, _ = await asyncio.gather(
         read_masters(engine),
         read_voters(engine),
         refresh_workers(console),
         read_losses(engine, user),
         read_renamed_readers(request),
+        read_dead_letters(engine, user),
         history.refresh(),
     )
+    # Without writes, no process can report that it runs, so all services would seem to have stopped.
+    is_storage_down = any(master.rejects or not master.replies for master in masters)
+    facts = None if is_storage_down else await history.load_service_facts()
+    service_map = build_service_map(facts or NO_FACTS, dead_letters or [], user.build_report_request())
+    is_current = history.is_current and facts is not None and not service_map["unreadable_groups"]
     lag_rows = [row for row in history.lag_rows if user.sees_lag(row)]
     has_hidden_lag = any(user.sees_group(row["group"]) and not user.sees_lag(row) for row in history.lag_rows)
     lag_rows = [row for row in lag_rows if (row["group"], row["topic"]) not in renamed_readers]
@@ -91,7 +95,7 @@ async def show_overview(request: Request) -> Response:
         live=len(engine.workers.live()),
         missing=missing_workers,
         certificates=find_expiring_certificates(engine.workers.certificates()),
-        emptied=engine.workers.saw_loss(),
+        emptied=await is_emptied(engine),
         any_topic=bool(engine.topics.all()),
     )
     findings: list[Finding] | str | None = []
@@ -103,16 +107,16 @@ async def show_overview(request: Request) -> Response:
     verdict = Verdict(
         cluster_problems if sees_cluster else hide_cluster_details(cluster_problems),
         find_loss_problems(losses),
+        find_work_problems(service_map, dead_letters),  # what fails now comes before what may fail
         find_checkup_problems(findings, cluster_problems),
-        find_group_problems(lag_rows, current=history.is_current),
-        find_dead_letter_problems(await count_new_dead_letters(console, user)),
+        find_group_problems(lag_rows, current=is_current),
     )
     all_topics = list_busiest_topics(console, user)
     retry_topics = find_retry_topics([row["topic"] for row in all_topics], list_readers(lag_rows))
     topics = [row for row in all_topics if row["topic"] not in retry_topics]
     await correct_message_counts(console, topics[:ROWS], topic_field="topic")
     lagging_rows = sorted((row for row in fold_lag_rows(lag_rows) if row["lag"]), key=lambda row: -(row["lag_s"] or 0))
-    labels_by_group = {group: labels for group, labels in history.labels.items() if user.sees_group(group)}
+    services = list_service_rows(service_map)
     return render_page(
         request,
         "overview.html",
@@ -134,9 +138,10 @@ async def show_overview(request: Request) -> Response:
         rate=sum(row["rate"] or 0 for row in all_topics),
         group_count=len({row["group"] for row in lag_rows}),
         has_hidden_lag=has_hidden_lag,
-        services=list_services(labels_by_group),
-        services_max=SERVICES_MAX,
-        unnamed_count=sum(labels.count(None) for labels in labels_by_group.values()),
+        services=services[:ROWS],
+        services_known=facts is not None,
+        service_count=len(services),
+        stopped_count=sum(service["state"] == "stopped" for service in services),
         late=lagging_rows[:ROWS],
         late_count=len({row["group"] for row in lagging_rows}),
         findings=group_alike_findings(findings) if isinstance(findings, list) else [],
@@ -190,28 +195,33 @@ def list_busiest_topics(console: Console, user: ConsoleUser) -> list[dict[str, A
     return sorted(rows, key=lambda row: (-(row["rate"] or 0), -(row["messages"] or 0), row["topic"]))
 
 
-async def count_new_dead_letters(console: Console, user: ConsoleUser) -> dict[str, int] | None:
-    """Return how many dead letters were not resent in each topic that has new ones; None after an error.
+def list_service_rows(service_map: ServiceMap) -> list[dict[str, Any]]:
+    """Return the services with their groups, the worst first. A group whose service is unknown is none."""
+    groups_by_service = defaultdict[str, set[str]](set)
+    for link in service_map["links"]:
+        if link["group"] is not None:
+            groups_by_service[link["service"]].add(link["group"])
+    services = [service for service in service_map["services"] if service["kind"] != "group"]
+    services.sort(key=lambda service: get_args(ServiceHealth).index(service["health"]))
+    return [{**service, "groups": sorted(groups_by_service[service["name"]])} for service in services]
 
-    Only topics with a usual name such as orders.dlq are checked, because the page is loaded every few seconds.
-    """
-    since_ms = (time.time() - NEW_DEAD_LETTERS_S) * 1_000
-    waiting_counts = {}
-    candidates = []
-    for name, state in console.history.topics.items():
-        has_new_messages = (state.newest_ms or 0) > since_ms
-        if USUAL_DEAD_LETTER_TOPIC.search(name) and has_new_messages and user.allows(Permission.READ_TOPIC, name):
-            topic = console.engine.topics.get(name)
-            if topic is not None:
-                candidates.append(topic)
+
+async def read_dead_letters(engine: Engine, user: ConsoleUser) -> list[DeadLetterRow] | None:
+    """Return the open dead letters that the user may read; None after an error."""
     with contextlib.suppress(KafkaError, TimeoutError):
         async with timeout(WAIT_S):
-            for topic in await find_dead_letter_topics(console.cluster, candidates[:ROWS]):
-                waiting_count, _ = await count_dead_letters(console.cluster, topic)
-                if waiting_count:
-                    waiting_counts[topic.name] = waiting_count
-        return waiting_counts
+            return await load_open_dead_letters(engine, user.build_report_request())
     return None
+
+
+async def is_emptied(engine: Engine) -> bool:
+    """Return whether a process that still runs has seen Redis lose all topics, and no recovery has restored them."""
+    if not engine.workers.saw_loss():
+        return False
+    with contextlib.suppress(KafkaError, TimeoutError):
+        async with timeout(WAIT_S):
+            return not await was_recovered(engine.storage, MetaKeys(engine.settings.key_prefix))
+    return True
 
 
 async def read_masters(engine: Engine) -> list[Master]:

@@ -9,32 +9,27 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import TYPE_CHECKING, Literal, NamedTuple, get_args
+from urllib.parse import quote
 
 from redbroker.base.units import format_count
 from redbroker.engine.health.rejections import FREE_MEMORY_FIX, IN_SETTINGS, REJECTIONS, REJECTS_ALL
+from redbroker.operations.doctor.attention import UNREADABLE, find_dead_letter_incidents, find_service_incidents
 from redbroker.operations.doctor.findings import STOPS_ALL, group_alike_findings
 from redbroker.operations.doctor.lost_records import summarize_losses
 from redbroker.operations.doctor.quorum_health import STOPPED, WELL
-from redbroker.operations.wording import format_duration
 
 if TYPE_CHECKING:
+    from redbroker.admin.reports.dead_letters import DeadLetterRow
     from redbroker.admin.reports.lag import LagRow
+    from redbroker.admin.reports.services import ServiceMap
     from redbroker.engine.health.losses import Loss
     from redbroker.operations.doctor.findings import Finding
     from redbroker.operations.doctor.quorum_health import Health
 
 
-STOPPED_S = 60.0
-"""A group without members is a problem if its oldest unread record has waited for so long."""
-BEHIND_S = 300.0
-"""A group with members is a problem if its oldest unread record has waited for so long.
-
-The alert GroupLagsBehind has the same limit.
-"""
-
 Level = Literal["bad", "warn", "unknown", "note"]
 """bad: something fails now. warn: it may fail soon. unknown: it could not be read. note: a check has a remark."""
-Part = Literal["redis", "voters", "workers", "checks", "groups", "dead_letters", "losses"]
+Part = Literal["redis", "voters", "workers", "checks", "groups", "work", "losses"]
 
 
 class Problem(NamedTuple):
@@ -50,6 +45,10 @@ class Problem(NamedTuple):
     """The consequences for clients and data."""
     fix: str = ""
     """The command that helps."""
+    url: str = ""
+    """The page that shows more, if it is not a part of the overview."""
+    groups: frozenset[str] = frozenset()
+    """The groups whose lag it explains."""
 
 
 class Verdict:
@@ -65,6 +64,10 @@ class Verdict:
             if problem.part == part and name in (None, problem.name):
                 return problem.level
         return "good"
+
+    def get_group_level(self, group: str) -> Level | Literal["good"]:
+        """Return the level of the worst problem that explains the lag of a group; "good" if there is none."""
+        return next((problem.level for problem in self.problems if group in problem.groups), "good")
 
 
 class Master(NamedTuple):
@@ -169,7 +172,7 @@ def find_cluster_problems(
 
 
 def hide_cluster_details(cluster_problems: Iterable[Problem]) -> list[Problem]:
-    """Return one general problem if something in the cluster has_failure, and otherwise none.
+    """Return one general problem if something in the cluster fails, and otherwise none.
 
     This replaces the detailed problems for users without Describe on the cluster. They learn only that something
     fails, which their Kafka clients would notice anyway.
@@ -280,30 +283,54 @@ def find_checkup_problems(
 
 
 def find_group_problems(rows: Sequence[LagRow], *, current: bool) -> Iterator[Problem]:
-    """Yield a problem for each lag row that cannot be read, or whose oldest unread record has waited too long.
+    """Yield a problem for each lag row that cannot be read.
 
     `current` is False if the rows may be outdated or incomplete, which is reported as a problem, too.
     """
     if not current:
         effect = "Redis is slow, or returns errors. Numbers below may be old, or missing."
-        yield Problem("unknown", "groups", name="", sentence="Topics and groups could not be read", effect=effect)
+        yield Problem("unknown", "groups", name="", sentence=UNREADABLE.sentence, effect=effect)
     for row in rows:
         group = row["group"]
-        has_no_members = row["state"] == "Empty"
-        lag_s = row["lag_s"] or 0.0
         if row["error"]:
             yield Problem(
-                "warn", "groups", name=group, sentence=f"The lag of group {group} cannot be read", effect=row["error"]
+                "warn",
+                "groups",
+                name=group,
+                sentence=f"The lag of group {group} cannot be read",
+                effect=row["error"],
+                url=_build_url("group", group),
+                groups=frozenset([group]),
             )
-        elif lag_s >= (STOPPED_S if has_no_members else BEHIND_S):
-            backlog = format_count(row["lag"] or 0, "message")
-            effect = f"{backlog} of {row['topic']} wait, the oldest for {format_duration(lag_s)}."
-            if has_no_members:
-                sentence = f"Group {group} has no consumers"
-                effect += " Start its consumers."
-            else:
-                sentence = f"Group {group} is behind"
-            yield Problem("warn", "groups", name=group, sentence=sentence, effect=effect)
+
+
+def find_work_problems(service_map: ServiceMap, dead_letters: Sequence[DeadLetterRow] | None) -> Iterator[Problem]:
+    """Yield the incidents that `redbroker doctor` names, too. `dead_letters` is None if they could not be read."""
+    for incident in (*find_service_incidents(service_map), *find_dead_letter_incidents(dead_letters or [])):
+        yield Problem(
+            "warn",
+            "work",
+            name=incident.name,
+            sentence=incident.sentence,
+            effect=incident.effect,
+            fix=incident.fix if incident.kind == "outbox" else "",  # the others have a page for it
+            url=_build_url(incident.subject, incident.name),
+            groups=incident.groups,
+        )
+    if dead_letters is None:
+        sentence = "The dead letters could not be read"
+        yield Problem("unknown", "work", name="", sentence=sentence, effect="There may be open ones.")
+
+
+def _build_url(subject: str, name: str) -> str:
+    """Return the page of a service, group or queue, or that of the dead letters in a topic."""
+    prefixes = {
+        "service": "/services?service=",
+        "group": "/group?name=",
+        "queue": "/queues/",
+        "topic": "/dead-letters/",
+    }
+    return prefixes[subject] + quote(name)
 
 
 def find_loss_problems(losses: Sequence[Loss] | None) -> Iterator[Problem]:
@@ -314,24 +341,6 @@ def find_loss_problems(losses: Sequence[Loss] | None) -> Iterator[Problem]:
     elif losses:
         effect = f"In a restart or failover, Redis has lost {summarize_losses(losses, 'message')}."
         yield Problem("warn", "losses", name="", sentence="Messages were lost", effect=effect)
-
-
-def find_dead_letter_problems(waiting_counts: Mapping[str, int] | None) -> Iterator[Problem]:
-    """Yield a problem for each topic with new dead letters.
-
-    `waiting_counts` has how many are open, by topic. It is None if that could not be read.
-    """
-    if waiting_counts is None:
-        yield Problem(
-            "unknown",
-            "dead_letters",
-            name="",
-            sentence="The dead letters could not be read",
-            effect="There may be new ones.",
-        )
-    for name, count in sorted((waiting_counts or {}).items(), key=lambda item: -item[1]):
-        effect = f"Apps could not process {format_count(count, 'message')}. See why, and resend or dismiss them."
-        yield Problem("warn", "dead_letters", name=name, sentence=f"New dead letters in {name}", effect=effect)
 
 
 def _capitalize(sentence: str) -> str:

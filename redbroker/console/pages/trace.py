@@ -15,12 +15,14 @@ from urllib.parse import urlencode
 import orjson
 from starlette.routing import Route
 
+from redbroker.admin.reports.services import build_service_map
 from redbroker.base.errors import UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user, is_from_console
 from redbroker.console.rendering import render_page
 from redbroker.console.values import display_bytes, escape_invisible
 from redbroker.operations.trace.lines import DONE_MEANING, State
+from redbroker.operations.trace.outboxes import LIST_COMMAND, WaitingOutbox, find_waiting_outboxes
 from redbroker.operations.trace.query import VALUE_CHARS_MAX, Query
 from redbroker.operations.trace.search import Budget, open_search
 from redbroker.operations.trace.timeline import build_timeline
@@ -111,6 +113,8 @@ async def _search(request: Request, query: Query) -> dict[str, Any]:
         "verdict_words": VERDICT_WORDS,
         "done_meaning": DONE_MEANING,
         "has_gaps": has_gaps,
+        "outboxes": await _load_waiting_outboxes(request),
+        "outbox_command": LIST_COMMAND,
         "state_counts": count_states(timeline.lines),
         "matched_in": {(found.topic, found.partition, found.record.offset): found.matched_in for found in search.found},
         "next_url": next_url,
@@ -119,6 +123,17 @@ async def _search(request: Request, query: Query) -> dict[str, Any]:
         "preview_value": preview_value,
         "escape_invisible": escape_invisible,
     }
+
+
+async def _load_waiting_outboxes(request: Request) -> list[WaitingOutbox]:
+    """Return the outboxes that are behind, as far as the user may see them, and Redis replies in time."""
+    history = get_console(request).history
+    await history.refresh()
+    facts = await history.load_service_facts()
+    if facts is None:
+        return []
+    service_map = build_service_map(facts, dead_letters=[], request=get_user(request).build_report_request())
+    return find_waiting_outboxes(service_map)
 
 
 def _build_next_url(query: Query, cursor: str | None, step_count: int) -> str:

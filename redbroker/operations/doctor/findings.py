@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
+from redbroker.engine.health.rejections import REJECTS_ALL
 from redbroker.engine.redis.checks import Finding
 from redbroker.engine.redis.exposure import check_exposure
 from redbroker.engine.redis.inspection import check_memory, check_quorum, inspect
 from redbroker.engine.redis.permissions import check_permissions
 from redbroker.engine.storage_url import format_storage_name
+from redbroker.operations.doctor.attention import Incident, load_incidents
 from redbroker.operations.doctor.exposure import RENEWAL_FIX, check_workers, find_expiring_certificates
 from redbroker.operations.doctor.lost_records import (
     ADVICE,
@@ -61,15 +63,19 @@ class StorageFacts(TypedDict):
     bucket: NotRequired[str]
     losses: NotRequired[list[dict[str, object]]]
     """Only for JSON. The text has a finding instead."""
+    attention: NotRequired[list[Incident]]
+    """What needs a person now, if `examine` was asked for it."""
     python: NotRequired[str]
     """The command adds it."""
 
 
-async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[StorageFacts, list[Finding]]:
+async def examine(
+    settings: Settings, *, uses_bucket: bool = True, finds_incidents: bool = False
+) -> tuple[StorageFacts, list[Finding]]:
     """Check Redis and the workers. Return facts about the storage, and the findings, risks first.
 
-    With `uses_bucket`, the bucket of tiered topics is tested, too. If the engine cannot open the storage, its servers
-    are checked anyway: their settings are often the cause.
+    With `uses_bucket`, the bucket of tiered topics is tested, too. With `finds_incidents`, the facts get `attention`.
+    If the engine cannot open the storage, its servers are checked anyway: their settings are often the cause.
     """
     settings = settings.model_copy(update={"strict": False})  # strict stops at the first risk
     facts: StorageFacts = {"storage": format_storage_name(settings.storage_url)}
@@ -82,6 +88,10 @@ async def examine(settings: Settings, *, uses_bucket: bool = True) -> tuple[Stor
                 facts["bucket"] = bucket_url
             findings += tier_findings
             findings = await _check_losses(facts, engine) + findings
+            if finds_incidents:
+                # Without writes, no process can report that it runs, so all services would seem to have stopped.
+                rejects_writes = any(finding.loses == REJECTS_ALL for finding in findings)
+                facts["attention"] = [] if rejects_writes else await load_incidents(engine)
     except KafkaError as failure:
         facts["masters"], findings = await _check_servers_only(settings)
         sentence, _, fix = failure.message.partition("; fix: ")

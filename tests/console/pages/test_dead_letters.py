@@ -118,12 +118,12 @@ def test_a_person_finds_out_why_letters_failed_and_resends_a_corrected_one(site:
     assert site.run(orders) == [(b'{\n"order": 7, "customer": "ann"}', CORRECTED_HEADERS)]
 
 
-def test_new_dead_letters_are_a_problem_until_they_are_resent(site: Site) -> None:
-    site.run(lambda connection: fill(connection, failed_ms=time.time_ns() // 1_000_000))
-    wait_until(lambda: "Apps could not process 8 messages." in site.text("/"))
+def test_open_dead_letters_are_a_problem_until_they_are_resent(site: Site) -> None:
+    site.run(fill)
+    wait_until(lambda: "Apps could not process 8 messages, in group billing." in site.text("/"))
     assert 'href="/dead-letters/orders.dlq"' in site.get("/").text
     site.post("/dead-letters/orders.dlq/resend", next="0.0", ends="4.4")
-    assert "New dead letters" not in site.text("/")
+    assert "Open dead letters" not in site.text("/")
 
 
 def test_the_form_continues_until_all_letters_with_one_cause_are_resent(site: Site, monkeypatch: Any) -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 from redbroker.security.acls import Operation, ResourceType
@@ -43,12 +41,12 @@ def test_letters_are_dismissed_by_cause_by_selection_and_alone(site: Site, monke
 
 
 def test_dismissed_letters_are_no_problem(site: Site) -> None:
-    site.run(lambda connection: fill(connection, failed_ms=time.time_ns() // 1_000_000))
-    wait_until(lambda: "New dead letters" in site.text("/"))
+    site.run(fill)
+    wait_until(lambda: "Open dead letters" in site.text("/"))
     browser = TextBrowser(site, PAGE)
     browser.follow("Dismiss all")
     browser.submit("Dismiss")
-    assert "New dead letters" not in site.text("/")
+    assert "Open dead letters" not in site.text("/")
     wait_until(lambda: "dismissed dead letters of the topic orders.dlq" in site.text("/audit"))
 
 

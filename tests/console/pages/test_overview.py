@@ -16,12 +16,13 @@ from typing import Any
 import pytest
 
 from redbroker import Connection
+from redbroker.admin.reports.service_facts import GroupFacts, LivingMember, ServiceFacts
 from redbroker.base.types import TopicPartition
 from redbroker.console import checkup
 from redbroker.console.checkup import Checkup
 from redbroker.console.history import History
 from redbroker.console.pages import overview
-from redbroker.console.pages.overview import assess_voters
+from redbroker.console.pages.overview import NO_FACTS, assess_voters
 from redbroker.console.pages.problems import (
     Master,
     Problem,
@@ -72,25 +73,23 @@ def test_the_worst_problem_comes_first() -> None:
         Master("d:1", replies=False),
     ]
     risk = Finding("risk", "a:1", "appendonly is off", "a restart loses all records", "CONFIG SET appendonly yes")
-    row = {"group": "billing", "state": "Empty", "topic": "orders", "lag": 12, "lag_s": 90.0, "error": None}
-    late = [row, row | {"group": "works", "state": "Stable"}, row | {"group": "new", "lag_s": 5.0}]
-    found = problems(masters, Health(3, "writes continue, but a:2 is not in sync"), [risk], late)
+    rows = [ROW, ROW | {"group": "broken", "lag": None, "lag_s": None, "error": "no"}]
+    found = problems(masters, Health(3, "writes continue, but a:2 is not in sync"), [risk], rows)
     assert [(each.level, each.sentence) for each in found] == [
         ("bad", "Redis at c:1 is full"),
         ("bad", "Redis at d:1 does not reply"),
         ("warn", "Redis at b:1 lacks 1 replica"),
         ("warn", "Writes continue, but a:2 is not in sync"),
         ("warn", "Risk: a restart loses all records"),
-        ("warn", "Group billing has no consumers"),
+        ("warn", "The lag of group broken cannot be read"),
     ]
     assert found[0].effect == (
         "New messages are rejected, because 97% of its memory is used. Raise maxmemory, or lower retention.ms or use"
         " redbroker topic trim, but not for topics of queues, retries or streams, which would lose unfinished work."
     )
-    assert found[-1].effect == ("12 messages of orders wait, the oldest for 1 m 30 s. Start its consumers.")
     [silent] = problems([], assess_voters(None, expected=True), [], [])
     assert (silent.level, silent.sentence) == ("bad", "No voter replies, so no other master can be selected")
-    assert problems(masters[:1], Health(0, "all is well"), [], late[1:]) == []
+    assert problems(masters[:1], Health(0, "all is well"), [], rows[:1]) == []
 
 
 def test_a_master_that_rejects_writes_is_one_problem() -> None:
@@ -200,10 +199,14 @@ def test_a_user_sees_the_losses_of_own_topics_and_cannot_end_their_report(guarde
 
 NOTE = Finding("note", "a:1", "the last rewrite of the append-only file has failed", "the file grows")
 ROW = {"group": "billing", "state": "Stable", "topic": "orders", "lag": 0, "lag_s": 0.0, "error": None}
+LATE_ROW: Any = ROW | {"lag": 5, "lag_s": 7_200.0}
+MEMBER = LivingMember("m", "shop", "sdk", "host:1", frozenset(["orders"]))
+LATE_FACTS = ServiceFacts(0, frozenset(["orders"]), {"billing": GroupFacts({"orders": LATE_ROW}, [MEMBER])})
 WELL: dict[str, Any] = {
     "findings": [],
     "missing": {},
-    "letters": {},
+    "letters": [],
+    "facts": NO_FACTS,
     "rows": [ROW],
     "current": True,
     "masters": [Master("a:1", True)],
@@ -221,7 +224,8 @@ CASES: list[tuple[dict[str, Any], str, str]] = [
     ({"rows": [], "current": False}, "Topics and groups could not be read", "groups 0"),
     ({"missing": None}, "The workers could not be read", "workers 0"),
     ({"rows": [ROW | {"lag": None, "lag_s": None, "error": "no"}]}, "The lag of group billing cannot be read", "Every"),
-    ({"rows": [ROW | {"lag": 5, "lag_s": 7_200.0}]}, "Group billing is behind", "Every group"),
+    ({"rows": [LATE_ROW], "facts": LATE_FACTS}, "Group billing is behind", "No group is behind"),
+    ({"facts": None}, "Topics and groups could not be read", "services 0"),
     ({"masters": [Master("a:1", True, limit=9, share=0.97, memory_level=2)]}, "Redis at a:1 is full", "All is well"),
 ]
 """What the page reads, its headline, and what it must not say below."""
@@ -241,10 +245,11 @@ def test_no_part_of_the_page_contradicts_its_headline(site: Site, monkeypatch: p
     monkeypatch.setattr(Checkup, "wait_for_findings", reader("findings"))
     for function, name in {
         "refresh_workers": "missing",
-        "count_new_dead_letters": "letters",
+        "read_dead_letters": "letters",
         "read_masters": "masters",
     }.items():
         monkeypatch.setattr(overview, function, reader(name))
+    monkeypatch.setattr(History, "load_service_facts", reader("facts"))
     monkeypatch.setattr(History, "lag_rows", property(lambda _: read["rows"]))
     monkeypatch.setattr(History, "is_current", property(lambda _: read["current"]))
     for changed, headline, untrue in CASES:
@@ -360,6 +365,8 @@ async def test_a_console_that_starts_later_learns_from_a_worker_that_redis_was_e
         await engine.workers.refresh()
         with running_console(valkey.url) as site:
             await until(lambda: "<h1>Redis was emptied</h1>" in site.get("/").text)
+            valkey.command("HSET", KEYS.tier, "recovery", 1)  # the last step of `redbroker tier recover`
+            assert "Redis was emptied" not in site.text("/")
 
 
 def test_workers_are_unknown_while_their_heartbeats_cannot_be_stored_and_just_afterwards(

@@ -1,0 +1,234 @@
+"""What needs a person now in the work of services, for the overview of the console and for `redbroker doctor`.
+
+`admin/reports/service_health.py` decides how each link and outbox is. This module makes one incident of all that
+have one cause, and puts it into words.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from redbroker.admin.reports import ReportRequest
+from redbroker.admin.reports.dead_letters import load_open_dead_letters
+from redbroker.admin.reports.service_facts import load_service_facts
+from redbroker.admin.reports.services import build_service_map
+from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
+from redbroker.base.units import format_count
+from redbroker.operations.dead_letters.letters import generalize_cause
+from redbroker.operations.trace.outboxes import LIST_COMMAND, describe_unsent_events
+from redbroker.operations.wording import format_duration
+
+if TYPE_CHECKING:
+    from redbroker.admin.reports.dead_letters import DeadLetterRow
+    from redbroker.admin.reports.services import LinkRow, OutboxRow, ServiceMap, ServiceRow
+    from redbroker.engine import Engine
+
+NAMES_MAX = 3
+LOAD_S_MAX = 15.0
+
+
+class Incident(NamedTuple):
+    """One cause for which work waits or has failed."""
+
+    kind: Literal["outage", "stopped", "stuck", "outbox", "behind", "dead_letters", "unknown"]
+    subject: Literal["service", "group", "queue", "topic", "cluster"]
+    name: str
+    """The name of the subject. Of several services, it is the first."""
+    sentence: str
+    """The headline, such as "Service billing has stopped"."""
+    effect: str
+    """What waits, and what to do."""
+    fix: str = ""
+    """The command that shows more."""
+    groups: frozenset[str] = frozenset()
+    """The groups and queues whose lag it explains."""
+
+
+UNREADABLE = Incident(
+    kind="unknown",
+    subject="cluster",
+    name="",
+    sentence="Topics and groups could not be read",
+    effect="Redis is slow, or returns errors. So it is not known whether all work gets done.",
+)
+
+
+async def load_incidents(engine: Engine) -> list[Incident]:
+    """Return the incidents of the whole cluster. If something cannot be read, the last one is `UNREADABLE`."""
+    request = ReportRequest()
+    try:
+        async with timeout(LOAD_S_MAX):
+            facts = await load_service_facts(engine)
+            dead_letters = await load_open_dead_letters(engine, request)
+    except (KafkaError, TimeoutError):
+        return [UNREADABLE]
+    service_map = build_service_map(facts, dead_letters, request)
+    incidents = [*find_service_incidents(service_map), *find_dead_letter_incidents(dead_letters)]
+    if service_map["unreadable_groups"] or any(link["error"] for link in service_map["links"]):
+        incidents.append(UNREADABLE)
+    return incidents
+
+
+def find_service_incidents(service_map: ServiceMap) -> list[Incident]:
+    """Return why work waits, the most urgent first. What an outage or a stop explains is no incident of its own."""
+    queues = {topic["name"] for topic in service_map["topics"] if topic["kind"] == "queue"}
+    links = sorted(service_map["links"], key=lambda link: -(link["lag_s"] or 0.0))
+    stopped_services = [
+        service
+        for service in service_map["services"]
+        if service["health"] == "stopped" and service["state"] == "stopped" and service["kind"] != "group"
+    ]
+    incidents = list(_find_outages(links, queues))
+    incidents += [_describe_stopped_service(service, links, queues) for service in stopped_services]
+    explained_groups = {group for incident in incidents for group in incident.groups}
+
+    late_links = defaultdict[str, list["LinkRow"]](list)
+    for link in links:
+        if link["group"] and link["group"] not in explained_groups and link["health"] in ("stopped", "lags"):
+            late_links[link["group"]].append(link)
+    group_incidents = [_describe_late_group(group, own_links, queues) for group, own_links in late_links.items()]
+    incidents += [incident for incident in group_incidents if incident.kind != "behind"]
+
+    services_in_outage = {link["service"] for link in links if link["outage"]}
+    stopped_names = {service["name"] for service in stopped_services}
+    for service in service_map["services"]:
+        name = service["name"]
+        for outbox in service["outboxes"]:
+            is_explained = name in stopped_names or (name in services_in_outage and not outbox["failed"])
+            if outbox["health"] != "fine" and not is_explained:
+                incidents.append(_describe_late_outbox(name, outbox))
+    return incidents + [incident for incident in group_incidents if incident.kind == "behind"]
+
+
+def find_dead_letter_incidents(rows: Sequence[DeadLetterRow]) -> Iterator[Incident]:
+    """Yield an incident for each topic with open dead letters, that with the most first."""
+    counts = Counter[str]()
+    groups_by_topic = defaultdict[str, list[str]](list)
+    for row in rows:
+        counts[row["topic"]] += row["open"]
+        if row["group"]:
+            groups_by_topic[row["topic"]].append(row["group"])
+    for topic, count in counts.most_common():
+        effect = f"Apps could not process {format_count(count, 'message')}"
+        if groups_by_topic[topic]:
+            effect += f", in {_join_names('group', groups_by_topic[topic])}"
+        yield Incident(
+            kind="dead_letters",
+            subject="topic",
+            name=topic,
+            sentence=f"Open dead letters in {topic}",
+            effect=f"{effect}. See why, and resend or dismiss them.",
+            fix=f"redbroker dlq list {topic}",
+        )
+
+
+def _find_outages(links: Sequence[LinkRow], queues: set[str]) -> Iterator[Incident]:
+    """Yield one incident for all handlers and jobs that wait because of the same error, also in several services."""
+    links_by_cause = defaultdict[str, list["LinkRow"]](list)
+    for link in links:
+        if link["outage"]:
+            links_by_cause[generalize_cause(link["outage"]["reason"])].append(link)
+    for own_links in links_by_cause.values():
+        outages = [link["outage"] for link in own_links if link["outage"]]
+        first = min(outages, key=lambda outage: outage["since_ms"])
+        services = sorted({link["service"] for link in own_links})
+        functions = _list_names(sorted({outage["function"] for outage in outages}))
+        reason = " ".join(first["reason"].split()).rstrip(".")
+        yield Incident(
+            kind="outage",
+            subject="service",
+            name=services[0],
+            sentence=f"An outage holds up {_join_names('service', services)}",
+            effect=f"It began {format_duration(first['duration_s'])} ago, in {functions}: {reason}."
+            f" {_describe_backlog(own_links, queues)}The work continues when the outage ends.",
+            groups=_collect_groups(own_links),
+        )
+
+
+def _describe_stopped_service(service: ServiceRow, links: Sequence[LinkRow], queues: set[str]) -> Incident:
+    name = service["name"]
+    own_links = [link for link in links if link["service"] == name and not link["is_paused"]]
+    effect = _describe_backlog(own_links, queues)
+    for outbox in service["outboxes"]:
+        if outbox["waiting"]:
+            effect += f"Its outbox has {describe_unsent_events(outbox)}. "
+    return Incident(
+        kind="stopped",
+        subject="service",
+        name=name,
+        sentence=f"Service {name} has stopped",
+        effect=f"{effect}Read the end of its log, and start it again.",
+        groups=_collect_groups(own_links),
+    )
+
+
+def _describe_late_group(group: str, links: Sequence[LinkRow], queues: set[str]) -> Incident:
+    """Return the incident of a group or queue whose records wait, although no service has stopped as a whole."""
+    subject: Literal["group", "queue"] = "queue" if group in queues else "group"
+    title = f"{subject.capitalize()} {group}"
+    backlog = _describe_backlog(links, queues)
+    incident = Incident(
+        kind="behind",
+        subject=subject,
+        name=group,
+        sentence=f"{title} is behind",
+        effect=backlog.strip(),
+        groups=frozenset([group]),
+    )
+    if any(link["health"] == "stopped" for link in links):
+        readers = "processes" if subject == "queue" else "consumers"
+        effect = f"{backlog}Start its {readers}, or delete the {subject} if nobody needs it."
+        return incident._replace(kind="stopped", sentence=f"{title} has no {readers}", effect=effect)
+    # In a queue, a limit or a long job stops all progress, too.
+    if subject == "group" and all(link["records_per_s"] == 0 for link in links):
+        services = _join_names("service", sorted({link["service"] for link in links}))
+        effect = f"{backlog}It has members, but they take no messages. Look for a handler that hangs in {services}."
+        return incident._replace(kind="stuck", sentence=f"{title} seems stuck", effect=effect)
+    return incident
+
+
+def _describe_late_outbox(service: str, outbox: OutboxRow) -> Incident:
+    condition = "has failed events" if outbox["failed"] else "is behind"
+    return Incident(
+        kind="outbox",
+        subject="service",
+        name=service,
+        sentence=f"The outbox of service {service} {condition}",
+        effect=f"It has {describe_unsent_events(outbox)}. They are in its database, and no group has them yet.",
+        fix=LIST_COMMAND,
+    )
+
+
+def _describe_backlog(links: Sequence[LinkRow], queues: set[str]) -> str:
+    """Return a sentence about what waits in these links, and a space. It is empty if nothing waits."""
+    # Each service of a group has a link with the lag of the whole group.
+    waiting_links = {(link["group"], link["topic"]): link for link in links if link["lag"]}.values()
+    if not waiting_links:
+        return ""
+    topics = sorted({link["topic"] for link in waiting_links})
+    count = sum(link["lag"] or 0 for link in waiting_links)
+    oldest_s = max(link["lag_s"] or 0.0 for link in waiting_links)
+    records = format_count(count, "job" if queues.issuperset(topics) else "message")
+    verb = "waits" if count == 1 else "wait"
+    return f"{records} of {_list_names(topics)} {verb}, the oldest for {format_duration(oldest_s)}. "
+
+
+def _collect_groups(links: Sequence[LinkRow]) -> frozenset[str]:
+    return frozenset(link["group"] for link in links if link["group"])
+
+
+def _join_names(noun: str, names: Sequence[str]) -> str:
+    """Return `service a`, or `services a and b`."""
+    plural = "" if len(names) == 1 else "s"
+    return f"{noun}{plural} {_list_names(names)}"
+
+
+def _list_names(names: Sequence[str]) -> str:
+    """Return `a`, `a, b and c`, or `a, b, c and 2 more`."""
+    if len(names) > NAMES_MAX:
+        names = [*names[:NAMES_MAX], f"{len(names) - NAMES_MAX:,} more"]
+    *others, last = names
+    return f"{', '.join(others)} and {last}" if others else last

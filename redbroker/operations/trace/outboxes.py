@@ -1,0 +1,57 @@
+"""The outboxes in which an event can wait that a trace cannot find: it is still in the database of its service."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.admin.reports import catalog
+from redbroker.base.errors import KafkaError
+from redbroker.base.units import format_count
+from redbroker.engine.groups.service_reports import OUTBOX_STUCK_S
+from redbroker.operations.wording import format_duration
+
+if TYPE_CHECKING:
+    from redbroker.admin.cluster import Cluster
+    from redbroker.admin.reports.services import OutboxRow, ServiceMap
+
+LIST_COMMAND = "redbroker outbox list MODULE:APP"
+
+
+class WaitingOutbox(NamedTuple):
+    """An outbox whose events do not simply pass through."""
+
+    service: str
+    outbox: OutboxRow
+
+    @property
+    def sentence(self) -> str:
+        """What it means for a trace."""
+        return (
+            f"The outbox of service {self.service} has {describe_unsent_events(self.outbox)}. A trace cannot find them."
+        )
+
+
+async def load_waiting_outboxes(cluster: Cluster) -> list[WaitingOutbox]:
+    """Return the outboxes that are behind, as far as the caller may see them. After an error, there are none."""
+    try:
+        return find_waiting_outboxes(await cluster.load_report(catalog.ALL_SERVICES))
+    except KafkaError:  # a worker up to 0.9, or a fault that the search reports itself
+        return []
+
+
+def find_waiting_outboxes(service_map: ServiceMap) -> list[WaitingOutbox]:
+    """Return the outboxes that are behind, also by seconds: the event that a person looks for is often that new."""
+    return [
+        WaitingOutbox(service["name"], outbox)
+        for service in service_map["services"]
+        for outbox in service["outboxes"]
+        if outbox["failed"] or outbox["oldest_s"] >= OUTBOX_STUCK_S
+    ]
+
+
+def describe_unsent_events(outbox: OutboxRow) -> str:
+    """Return a phrase such as `12 unsent events (1 failed), the oldest for 3 m 20 s`."""
+    phrase = format_count(outbox["waiting"], "unsent event")
+    if outbox["failed"]:
+        phrase += f" ({outbox['failed']:,} failed)"
+    return f"{phrase}, the oldest for {format_duration(outbox['oldest_s'])}"
