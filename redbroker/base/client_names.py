@@ -11,7 +11,7 @@ UNNAMED = "python"
 """The name of a program that has no file, as with `python -c`."""
 NAME_CHARACTERS_MAX = 200
 INSTANCE_SUFFIX = re.compile(r"[-_.]?[0-9a-f]{8}-[0-9a-f]{4}-[0-9a-f]{4}-.*|-\d+$", re.DOTALL)
-"""What tells the processes of one program apart: a UUID with all that follows, or a number at the end."""
+"""What differs between the processes of one program: a UUID with all that follows, or a number at the end."""
 DEFAULT_CLIENT_ID = re.compile(
     r"|rdkafka|redbroker|sarama|kgo|kafkajs|producer|consumer(-.*)?|(aiokafka|kafka-python)(-.*)?|.*\(github\.com/.*"
 )

@@ -166,7 +166,7 @@ async def _load_group(engine: Engine, name: str, group_lag: GroupLag, now_ms: in
     members = []
     outages = []
     if group.members:
-        # Without workers, nobody removes the members of a service that was killed.
+        # Without workers, no process removes the members of a service that was killed.
         beats_key = GroupKeys(engine.settings.key_prefix, name).beats
         expired_ids = set(await engine.storage.call(beats_key, "ZRANGEBYSCORE", beats_key, "-inf", now_ms))
         for member in group.members.values():

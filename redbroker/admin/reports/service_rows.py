@@ -7,7 +7,7 @@ from typing import Literal, TypedDict
 from redbroker.admin.reports.outages import OutageRow
 
 Health = Literal["stopped", "outage", "lags", "dead_letters", "unknown", "fine"]
-"""The worst comes first, and a cause before its symptoms. `stopped` means that work waits, and nobody does it."""
+"""The worst comes first, and a cause before its symptoms. `stopped` means that work waits, without a process."""
 
 
 class LinkRow(TypedDict):

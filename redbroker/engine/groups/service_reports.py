@@ -53,7 +53,7 @@ class OutboxState(NamedTuple):
 
 
 class ServiceReport(NamedTuple):
-    """What a process says about itself, or a worker about a client. Nobody checks that the name is true.
+    """What a process says about itself, or a worker about a client. The name is not checked.
 
     process   `host:pid` as in the labels of members; empty for a Kafka client
     rates     records per second

@@ -5,8 +5,8 @@
 -- `reports` has "<time> <report>" of each field, and `times` the fields by this time. An empty report deletes its
 -- field. A field is also deleted after `keep_ms`, or if there are `fields_max` newer ones.
 --
--- With `has_owners`, each field begins with its owner and a space. If there are too many fields, the owner with the most
--- loses its oldest one, so that no user can push out the reports of others.
+-- With `has_owners`, each field begins with its owner and a space. If there are too many fields, the owner with the
+-- most loses its oldest one, so that no user can push out the reports of others.
 --
 -- KEYS     head reports times
 -- ARGV     keep_ms:int fields_max:int needs_group:int has_owners:int
