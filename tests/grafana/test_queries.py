@@ -57,7 +57,7 @@ TRAFFIC: dict[str, tuple[Series, dict[int, float]]] = {
         STEADY,
     ),
     "a worker repeats its last value": ({appended("a"): "9000+50x9 9450x30", appended("b"): "_x10 9500+50x30"}, STEADY),
-    "what nobody has reported is counted later": (
+    "what no worker has reported is counted later": (
         {appended("a"): "9000+50x9 stale", appended("b"): "_x12 9600+50x30"},
         {45: 10, 50: 7.5, 55: 5, 60: 10, 65: 10, 70: 12.5, 75: 15, 80: 10},
     ),
