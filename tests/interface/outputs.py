@@ -64,6 +64,7 @@ queue cancel Mails Newsletter --yes
 quota set --user Ann --produce 1MB/s
 quota list
 quota remove --user Ann
+services
 size --per-day 10GB --keep 7d --local 1h
 streams list
 streams describe Shop

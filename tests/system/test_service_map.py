@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import logging
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from pathlib import Path
 from typing import Any
 
+import confluent_kafka
 import pytest
 import sqlalchemy as sa
 
@@ -17,8 +19,14 @@ from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.services import load_service_map
 from redbroker.engine import Engine
 from redbroker.engine.groups import service_reporter
+from redbroker.engine.groups.outage_reports import ReportedOutage, encode_report
+from redbroker.machines.member_label import build_label
+from redbroker.machines.share_group import ShareHeartbeat
 from tests.support.engines import engine_on
+from tests.support.secure_clients import librdkafka
+from tests.support.secure_servers import PASSWORDS
 from tests.support.servers import Server
+from tests.support.teams import Teams, running_teams
 from tests.support.waiting import until
 
 Wire = tuple[str, str, str]
@@ -38,7 +46,7 @@ async def engine(valkey: Server) -> AsyncIterator[Engine]:
         yield engine
 
 
-async def wait_for_map(engine: Engine, is_expected: Callable[[Any], object]) -> Any:
+async def wait_for_map(engine: Engine, is_expected: Callable[[Any], object], timeout_s: float = 30) -> Any:
     """Return the first map that is as expected. After a timeout, the error has the last one."""
     maps = []
 
@@ -47,7 +55,7 @@ async def wait_for_map(engine: Engine, is_expected: Callable[[Any], object]) -> 
         return is_expected(maps[-1])
 
     with contextlib.suppress(TimeoutError):
-        await until(load_and_check)
+        await until(load_and_check, timeout_s)
     assert is_expected(maps[-1]), maps[-1]
     return maps[-1]
 
@@ -216,3 +224,92 @@ async def test_a_short_script_stores_nothing(valkey: Server, monkeypatch: pytest
     async with app:
         await orders.send(1)
     assert not valkey.command("KEYS", "*activity*")
+
+
+@pytest.mark.usefixtures("quick_reports")
+async def test_a_report_that_fails_is_silent_and_is_repeated(
+    valkey: Server, engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    valkey.command("SET", "rb:{meta}:activity_processes_times", "no sorted set")
+    app = RedBroker(valkey.url, service_name="web")
+    orders = app.topic("orders", value=int)
+    async with app:
+        caplog.clear()
+        with caplog.at_level(logging.DEBUG, service_reporter.__name__):
+            await until(lambda: "not reported" in caplog.text)
+        await orders.send(1)
+        valkey.command("DEL", "rb:{meta}:activity_processes_times")
+        await wait_for_map(engine, lambda service_map: ("web", "writes", "orders") in index_links(service_map))
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+async def test_a_member_counts_with_its_outage_until_its_session_ends(valkey: Server, engine: Engine) -> None:
+    await engine.topics.create("mails", 1, {})
+    label = build_label("mailer", "pod", 7, "greet")
+    await engine.groups.share_heartbeat("mails", ShareHeartbeat("ann", 0, topics=("mails",), label=label))
+    await engine.store_group_reports("mails", "outages", {"ann": encode_report([ReportedOutage("greet", 1, "away")])})
+    service_map = await wait_for_map(engine, lambda service_map: service_map["links"])
+    [link] = service_map["links"]
+    assert (link["service"], link["members"], link["records_per_s"], link["health"]) == ("mailer", 1, None, "outage")
+    assert [process["name"] for process in service_map["services"][0]["processes"]] == ["pod:7"]
+
+    valkey.command("ZADD", "rb:{g:mails}:beats", 1, "ann")  # it was killed, and no worker removes it
+    assert (await load_service_map(engine, ReportRequest()))["services"] == []
+
+
+# --- through a worker -------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def teams(tmp_path: Path) -> Iterator[Teams]:
+    with running_teams(tmp_path) as teams:
+        yield teams
+
+
+@pytest.mark.long
+def test_kafka_clients_and_teams_see_their_part(teams: Teams) -> None:
+    """checkout (Kafka) ─► a.orders ─► billing (kafka://) ─► a.invoices ─► a.archive (Kafka)        bob ─► b.stock"""
+    alice = librdkafka(teams.servers.login("sasl_plaintext", "PLAIN", "alice"))
+    bob = librdkafka(teams.servers.login("sasl_plaintext", "PLAIN", "bob"))
+    teams.redis.out("topic create b.stock --partitions 1")
+    billing = RedBroker(
+        f"kafka+sasl_plaintext://{alice['bootstrap.servers']}",
+        kafka_username="alice",
+        kafka_password_file=teams.file("password", PASSWORDS["alice"]),
+        service_name="billing",
+    )
+    billing.topic("a.invoices", partitions=1)
+    billing.topic("a.orders", partitions=1).subscribe(group="a.billing", to="a.invoices")(lambda order: order)
+    checkout = confluent_kafka.Producer({**alice, "client.id": "checkout-3"})
+    stock = confluent_kafka.Producer(bob)
+    archive = confluent_kafka.Consumer({**alice, "group.id": "a.archive", "auto.commit.interval.ms": 100})
+
+    async def produce_and_consume() -> None:
+        checkout.produce("a.orders", b"1")
+        checkout.produce("a.orders", b"2")
+        stock.produce("b.stock", b"3")
+        archive.consume(100, timeout=0)
+
+    true_rates = {
+        ("checkout", "writes", "a.orders"): 20,
+        ("billing", "reads", "a.orders"): 20,
+        ("billing", "writes", "a.invoices"): 20,
+        ("a.archive", "reads", "a.invoices"): 20,
+        ("bob", "writes", "b.stock"): 10,
+    }
+
+    async def run_until_mapped() -> Any:
+        async with engine_on(teams.storage) as engine, billing, repeat(produce_and_consume, per_s=10):
+            archive.subscribe(["a.invoices"])
+            return await wait_for_map(engine, lambda service_map: has_rates(service_map, true_rates), timeout_s=90)
+
+    with contextlib.closing(archive):
+        whole = asyncio.run(run_until_mapped())
+        of_alice = teams.user("alice").json("services")
+        of_bob = teams.user("bob").json("services")
+    kinds = {service["name"]: service["kind"] for service in whole["services"]}
+    assert kinds == {"a.archive": "kafka", "billing": "sdk", "bob": "kafka", "checkout": "kafka"}
+    assert index_links(of_alice).keys() == {wire for wire in true_rates if wire[2].startswith("a.")}
+    assert "bob" not in str(of_alice)
+    assert "b.stock" not in str(of_alice)
+    assert [row["name"] for row in (*of_bob["services"], *of_bob["topics"])] == ["bob", "b.stock"]

@@ -1,0 +1,64 @@
+"""What a client may report for the map of services, and what it cannot do to the reports of others."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from redbroker.base.errors import ErrorCode
+from redbroker.broker.api import store_service_report
+from redbroker.engine.groups.service_reports import REPORT_BYTES_MAX, Flow, ServiceReport, encode_report, load_reports
+from redbroker.engine.shares import activity
+from tests.support.queue_calls import Team
+from tests.support.worker import DirectWorker
+
+
+async def store(team: Team, *flows: Flow, report_id: str = "1", text: bytes | None = None) -> ErrorCode:
+    if text is None:
+        text = encode_report(ServiceReport(team.name, "sdk", "pod:1", dict.fromkeys(flows, 1.0)))
+    response = await team.worker.send(store_service_report.API, 0, id=report_id, text=text)
+    return ErrorCode(response.error_code)
+
+
+async def load(team: Team) -> list[ServiceReport]:
+    return [seen.report for seen in await load_reports(team.engine.activity, "processes")]
+
+
+async def test_what_a_client_may_not_use_is_left_out_without_a_denial(
+    worker: DirectWorker, caplog: pytest.LogCaptureFixture
+) -> None:
+    shop = await Team.of(worker, "shop")
+    await Team.of(worker, "bank")
+    own = [Flow("shop.orders"), Flow("shop.orders", "shop.billing", "shop.dlq")]
+    foreign = [Flow("bank.jobs"), Flow("bank.jobs", "shop.billing"), Flow("shop.orders", "bank.jobs")]
+    with caplog.at_level(logging.INFO):
+        assert await store(shop, *own, *foreign, Flow("shop.jobs", "shop.jobs", "bank.dlq")) is ErrorCode.NONE
+        shop.worker.broker.audit.flush()
+        assert "denied" not in caplog.text
+        await shop.call("create", queue="bank.jobs")
+        shop.worker.broker.audit.flush()
+        assert "denied" in caplog.text  # so this test would have seen one
+    [report] = await load(shop)
+    assert report.rates.keys() == {*own, Flow("shop.jobs", "shop.jobs")}
+
+
+async def test_a_client_can_neither_replace_nor_push_out_the_report_of_another_user(
+    worker: DirectWorker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(activity.CLUSTER_LIMITS, "processes", (600_000, 4))
+    shop = await Team.of(worker, "shop")
+    bank = await Team.of(worker, "bank")
+    await store(bank, report_id="1")
+    for number in range(10):
+        await store(shop, report_id=str(number))
+    await store(bank, report_id="2")
+    assert sorted(report.service for report in await load(shop)) == ["bank", "bank", "shop", "shop"]
+
+
+@pytest.mark.parametrize("text", [b"", b"[]", b'{"service": 1}', b" " * REPORT_BYTES_MAX + b"{}"], ids=len)
+async def test_a_malformed_report_is_rejected_and_deletes_nothing(worker: DirectWorker, text: bytes) -> None:
+    shop = await Team.of(worker, "shop")
+    await store(shop)
+    assert await store(shop, text=text) is ErrorCode.INVALID_REQUEST
+    assert len(await load(shop)) == 1
