@@ -527,7 +527,7 @@ class RemoteTopics:
 def _hides_configs(entry: Any) -> bool:
     """Return whether the entry of a topic in a Metadata response says that this login may not read its configs."""
     operations: int = entry.topic_authorized_operations
-    is_known = operations > 0  # a broker that tells them names at least Describe
+    is_known = operations > 0  # a broker that reports them names at least Describe
     return is_known and not operations & (1 << Permission.DESCRIBE_CONFIGS_TOPIC.operation)
 
 
