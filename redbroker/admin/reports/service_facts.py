@@ -166,9 +166,7 @@ async def _load_group(engine: Engine, name: str, group_lag: GroupLag, now_ms: in
     members = []
     outages = []
     if group.members:
-        # Without workers, no process removes the members of a service that was killed.
-        beats_key = GroupKeys(engine.settings.key_prefix, name).beats
-        expired_ids = set(await engine.storage.call(beats_key, "ZRANGEBYSCORE", beats_key, "-inf", now_ms))
+        expired_ids = await _load_silent_members(engine, name, now_ms)
         for member in group.members.values():
             has_left = member.id.encode() in expired_ids or (isinstance(member, Member) and member.is_away)
             if not has_left and not is_placeholder(member.id):
@@ -184,6 +182,18 @@ async def _load_group(engine: Engine, name: str, group_lag: GroupLag, now_ms: in
         internal=frozenset(streams_group.topology.internal_topics if is_streams_group else ()),
         is_paused=engine.topics.configs.is_paused(name),
     )
+
+
+async def _load_silent_members(engine: Engine, group: str, now_ms: int) -> set[bytes]:
+    """Return the ids of the members whose session has ended, or was renewed without a heartbeat since.
+
+    Without workers, the members of a killed service stay until a process looks at their group, and that process first
+    renews their sessions. The end of such a session has a fraction (`expired_members.lua`).
+    """
+    key = GroupKeys(engine.settings.key_prefix, group).beats
+    reply = await engine.storage.call(key, "ZRANGE", key, 0, -1, "WITHSCORES")
+    ends_ms = {member_id: float(score) for member_id, score in zip(reply[::2], reply[1::2], strict=True)}
+    return {member_id for member_id, end_ms in ends_ms.items() if end_ms <= now_ms or not end_ms.is_integer()}
 
 
 def _sum_up_lags(name: str, group_lag: GroupLag) -> dict[str, LagRow]:

@@ -141,7 +141,7 @@ async def show_overview(request: Request) -> Response:
         services=services[:ROWS],
         services_known=facts is not None,
         service_count=len(services),
-        stopped_count=sum(service["state"] == "stopped" for service in services),
+        stopped_count=sum(service["health"] == "stopped" for service in services),
         late=lagging_rows[:ROWS],
         late_count=len({row["group"] for row in lagging_rows}),
         findings=group_alike_findings(findings) if isinstance(findings, list) else [],

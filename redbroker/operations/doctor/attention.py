@@ -6,6 +6,7 @@ have one cause, and puts it into words.
 
 from __future__ import annotations
 
+import re
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
 
 NAMES_MAX = 3
 LOAD_S_MAX = 15.0
+ERROR_LOCATION = re.compile(r" \(\S+:\d+ in [^()]+\)$")
+"""The end of the reason of an outage, which differs for each function: ` (app.py:14 in book)`."""
 
 
 class Incident(NamedTuple):
@@ -130,7 +133,8 @@ def _find_outages(links: Sequence[LinkRow], queues: set[str]) -> Iterator[Incide
     links_by_cause = defaultdict[str, list["LinkRow"]](list)
     for link in links:
         if link["outage"]:
-            links_by_cause[generalize_cause(link["outage"]["reason"])].append(link)
+            error = ERROR_LOCATION.sub("", link["outage"]["reason"])
+            links_by_cause[generalize_cause(error)].append(link)
     for own_links in links_by_cause.values():
         outages = [link["outage"] for link in own_links if link["outage"]]
         first = min(outages, key=lambda outage: outage["since_ms"])

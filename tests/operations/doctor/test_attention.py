@@ -81,7 +81,10 @@ def test_a_group_without_members_is_named_if_no_service_has_stopped() -> None:
 
 
 def test_one_outage_is_one_incident_in_all_services_that_it_holds_up() -> None:
-    links = [link(name, name, outage=OUTAGE, records_per_s=0.0, **WAITING) for name in ("billing", "shop")]
+    links = []
+    for name in ("billing", "shop"):
+        outage = OUTAGE | {"reason": f"OSError: db:5432 ({name}.py:14 in {name})"}
+        links.append(link(name, name, outage=outage, records_per_s=0.0, **WAITING))
     assert headlines(*links, shop=outbox()) == ["An outage holds up services billing and shop"]
     other = link("search", "search", outage=OUTAGE | {"reason": "TimeoutError"})
     assert len(headlines(*links, other)) == 2
@@ -136,7 +139,9 @@ def test_a_killed_process_counts_as_stopped_when_its_session_has_ended(site: Sit
 
     site.run(join)
     wait_until(lambda: read_headline(site).startswith("Risk"))
-    valkey.command("ZADD", GroupKeys("rb", "mails").beats, 1.5, "m")  # its session has ended, also a renewed one
+    valkey.command(
+        "ZADD", GroupKeys("rb", "mails").beats, 1, "m"
+    )  # its session has ended long ago, so it gets a new one
     expect(site, "Queue mails has no processes")
 
 
