@@ -5,7 +5,7 @@ from sqlalchemy import text
 from examples.services.shared import Declined, Paid, Placed, database
 from redbroker import Context, RedBroker
 
-app = RedBroker()
+app = RedBroker(service_name="billing")
 engine = database("invoices", "cents INTEGER")
 orders = app.topic("orders", key=str, value=Placed)
 payments = app.topic("payments", key=str, value=Paid | Declined)

@@ -8,7 +8,7 @@ import logging
 from examples.services.shared import Declined, Paid
 from redbroker import RedBroker
 
-app = RedBroker()
+app = RedBroker(service_name="mails")
 mails = app.topic("payments", key=str, value=Paid | Declined).group("mails", dlq="payments.dlq")
 
 

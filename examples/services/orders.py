@@ -11,7 +11,7 @@ FIRST_ORDER = 1041
 ORDERS_MAX = 4
 """Few enough that you can read the whole log."""
 
-app = RedBroker()
+app = RedBroker(service_name="orders")
 engine = database("orders", "state TEXT")
 orders = app.topic("orders", key=str, value=Placed)
 payments = app.topic("payments", key=str, value=Paid | Declined)

@@ -13,7 +13,7 @@ CARRIERS = Path("carriers.csv").resolve()
 if not CARRIERS.exists():
     CARRIERS.write_text("DE,DHL\nFR,La Poste\n")
 
-app = RedBroker()
+app = RedBroker(service_name="shipping")
 engine = database("parcels", "carrier TEXT")
 payments = app.topic("payments", key=str, value=Paid | Declined)
 inbox = app.inbox(engine)
