@@ -48,7 +48,7 @@ def format_rate(per_s: float) -> str:
         if per_s >= size * 0.9995:  # what would be rounded to 1000 has the next suffix
             amount = per_s / size
             return f"{round(amount, 1 if amount < 10 else 0):g}{suffix}"
-    return f"{max(round(per_s, 2), 0.01):g}" if per_s else "0"
+    return f"{max(per_s, 0.01):.1g}" if per_s else "0"
 
 
 def format_time(time_ms: int | None) -> str:

@@ -15,6 +15,7 @@ import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
+from graphlib import TopologicalSorter
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.admin.reports.service_health import Health, find_worst
@@ -26,6 +27,13 @@ SINGLE_TOPICS_MAX = 12
 """With more topics, those with the same writers and readers share a box."""
 TOPIC_BOXES_MAX = 16
 """With more boxes for topics, the map of all services draws topics as arrows."""
+COLUMNS_MAX = 9
+"""So many columns fit on the screen of a laptop."""
+SCROLLED_COLUMNS_MAX = 12
+"""Up to here, it is better to scroll than to have arrows that point to the left."""
+
+Heads = Literal["right", "left", "both"]
+FLIPPED_HEADS: Mapping[Heads, Heads] = {"right": "left", "left": "right", "both": "both"}
 
 
 class Box(NamedTuple):
@@ -48,7 +56,7 @@ class Arrow:
     left: Box
     right: Box
     links: list[LinkRow] = field(default_factory=list)
-    heads: Literal["right", "left", "both"] = "right"
+    heads: Heads = "right"
 
     @property
     def id(self) -> str:
@@ -65,6 +73,10 @@ class Arrow:
         """The sum of the rates that are known, or None if there is none."""
         rates = [link["records_per_s"] for link in self.links if link["records_per_s"] is not None]
         return sum(rates) if rates else None
+
+    def flip(self) -> Arrow:
+        """Return the same arrow for boxes that have swapped their sides."""
+        return Arrow(self.right, self.left, self.links, FLIPPED_HEADS[self.heads])
 
 
 class Picture(NamedTuple):
@@ -99,20 +111,17 @@ class Bundle(NamedTuple):
 
 
 def draw_all(report: ServiceMap) -> Picture:
-    """Return the picture of all services."""
-    bundles = _bundle_topics(report, report["links"])
-    has_all_topics = len(bundles) <= TOPIC_BOXES_MAX
-    arrows = []
-    for bundle in bundles:
-        if has_all_topics or (bundle.readers and len(bundle.writers) != 1):
-            arrows += _connect_to_box(bundle)
-        elif bundle.readers:
-            [writer] = bundle.writers
-            for link in bundle.reading:
-                if link["service"] != writer:
-                    arrows.append(Arrow(_make_service_box(writer), _make_service_box(link["service"]), [link]))
+    """Return the picture of all services, with as much detail as fits on a screen."""
     services = [_make_service_box(service["name"]) for service in report["services"]]
-    return _complete_picture(services, arrows, has_all_topics=has_all_topics)
+    bundles = _bundle_topics(report, report["links"])
+    if len(bundles) <= TOPIC_BOXES_MAX:
+        picture = _complete_picture(services, [arrow for bundle in bundles for arrow in _connect_to_box(bundle)])
+        if count_columns(picture) <= COLUMNS_MAX:
+            return picture
+    picture = _complete_picture(services, [arrow for bundle in bundles for arrow in _connect_services(bundle)])
+    if count_columns(picture) > SCROLLED_COLUMNS_MAX:
+        picture = _squeeze(picture)
+    return picture._replace(has_all_topics=False)
 
 
 def draw_service(report: ServiceMap, name: str) -> Picture:
@@ -129,6 +138,11 @@ def draw_service(report: ServiceMap, name: str) -> Picture:
     for bundle in _bundle_topics(report, links):
         arrows += _connect_to_box(bundle, focus=name)
     return _complete_picture([_make_service_box(name)], arrows)
+
+
+def count_columns(picture: Picture) -> int:
+    """Return how many columns a picture needs: the boxes on its longest way from left to right."""
+    return 1 + max(_find_columns(picture).values(), default=0)
 
 
 def _bundle_topics(report: ServiceMap, links: Sequence[LinkRow]) -> list[Bundle]:
@@ -165,7 +179,18 @@ def _connect_to_box(bundle: Bundle, focus: str | None = None) -> list[Arrow]:
     return arrows + [Arrow(bundle.box, make_box(link), [link]) for link in bundle.reading]
 
 
-def _complete_picture(services: Sequence[Box], arrows: Iterable[Arrow], *, has_all_topics: bool = True) -> Picture:
+def _connect_services(bundle: Bundle) -> list[Arrow]:
+    """Return arrows from the only writer of a bundle to its readers. With several writers or none, keep its box."""
+    if not bundle.readers:
+        return []
+    if len(bundle.writers) != 1:
+        return _connect_to_box(bundle)
+    [writer] = bundle.writers
+    links = [link for link in bundle.reading if link["service"] != writer]
+    return [Arrow(_make_service_box(writer), _make_service_box(link["service"]), [link]) for link in links]
+
+
+def _complete_picture(services: Sequence[Box], arrows: Iterable[Arrow]) -> Picture:
     """Join the arrows between the same boxes, and let those that close a cycle point to the left."""
     joined: dict[tuple[Box, Box], Arrow] = {}
     for arrow in arrows:
@@ -174,8 +199,8 @@ def _complete_picture(services: Sequence[Box], arrows: Iterable[Arrow], *, has_a
     pairs = sorted(joined)
     boxes = sorted({*services, *(box for pair in pairs for box in pair)})
     for left, right in _find_returning_pairs(boxes, pairs):
-        joined[left, right] = Arrow(right, left, joined[left, right].links, heads="left")
-    return Picture(boxes, [joined[pair] for pair in pairs], has_all_topics)
+        joined[left, right] = joined[left, right].flip()
+    return Picture(boxes, [joined[pair] for pair in pairs])
 
 
 def _find_returning_pairs(boxes: Sequence[Box], pairs: Sequence[tuple[Box, Box]]) -> list[tuple[Box, Box]]:
@@ -216,6 +241,37 @@ def _measure_distances(start: Box, targets: Mapping[Box, Sequence[Box]]) -> dict
                 distances[target] = distances[box] + 1
                 reached.append(target)
     return distances
+
+
+def _find_columns(picture: Picture) -> dict[Box, int]:
+    """Return the leftmost column that each box can have, ordered from left to right."""
+    boxes_at_left: dict[Box, list[Box]] = {box: [] for box in picture.boxes}
+    for arrow in picture.arrows:
+        boxes_at_left[arrow.right].append(arrow.left)
+    columns: dict[Box, int] = {}
+    for box in TopologicalSorter(boxes_at_left).static_order():
+        columns[box] = 1 + max((columns[other] for other in boxes_at_left[box]), default=-1)
+    return columns
+
+
+def _squeeze(picture: Picture) -> Picture:
+    """Return a picture with fewer columns, in which more arrows point to the left.
+
+    Services that answer each other form long cycles, and would get a column each. Here each box takes the column that
+    is nearest to its place in the wide picture, and has no box that it is connected with.
+    """
+    neighbours = defaultdict[Box, list[Box]](list)
+    for arrow in picture.arrows:
+        neighbours[arrow.left].append(arrow.right)
+        neighbours[arrow.right].append(arrow.left)
+    factor = COLUMNS_MAX / count_columns(picture)
+    columns: dict[Box, int] = {}
+    for box, wide_column in _find_columns(picture).items():
+        taken = {columns[other] for other in neighbours[box] if other in columns}
+        free = [column for column in range(max(COLUMNS_MAX, len(taken) + 1)) if column not in taken]
+        _, columns[box] = min((abs(column - wide_column * factor), column) for column in free)
+    arrows = [arrow if columns[arrow.left] < columns[arrow.right] else arrow.flip() for arrow in picture.arrows]
+    return picture._replace(arrows=arrows)
 
 
 def _make_service_box(name: str, side: str = "") -> Box:

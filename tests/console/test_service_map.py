@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.admin.reports.services import LinkRow
-from redbroker.console.service_map import Arrow, Picture, draw_all, draw_service
-from tests.support.service_maps import build_company, build_report, build_shop, reads, writes
+from redbroker.console.service_map import COLUMNS_MAX, Arrow, Picture, count_columns, draw_all, draw_service
+from tests.support.service_maps import build_company, build_report, build_shop, build_tangle, reads, writes
 
 USES = st.sets(st.tuples(st.sampled_from("abcdef"), st.integers(0, 40), st.booleans()), min_size=1, max_size=80)
 """A service, the number of a topic, and whether it reads."""
@@ -66,6 +66,15 @@ def test_a_company_has_only_the_boxes_of_its_services() -> None:
     report = build_company()
     assert (len(report["services"]), len(report["topics"])) == (30, 200)
     assert [box.kind for box in draw_all(report).boxes] == ["service"] * 30
+
+
+def test_a_tangle_fits_on_a_screen_and_its_arrows_keep_their_direction() -> None:
+    report = build_tangle()
+    writers = {link["topic"]: link["service"] for link in report["links"] if link["direction"] == "writes"}
+    pairs = {(writers[link["topic"]], link["service"]) for link in report["links"]}
+    picture = draw_all(report)
+    assert count_columns(picture) <= COLUMNS_MAX
+    assert find_talking_services(picture) == {(writer, reader) for writer, reader in pairs if writer != reader}
 
 
 @given(USES)

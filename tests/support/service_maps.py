@@ -122,3 +122,17 @@ def build_company() -> ServiceMap:
             subscribers = [reader for reader in readers.split() if event == "created" or chance.random() < 0.5]
             links += [reads(reader, topic, rate, **problems.get((reader, topic), {})) for reader in subscribers]
     return build_report(links)
+
+
+def build_tangle() -> ServiceMap:
+    """Return 30 services with 200 topics, where each service sends to three others by chance."""
+    chance = random.Random(3)
+    names = ["billing", *(f"service-{number}" for number in range(1, 30))]
+    readers_by_writer = {name: chance.sample(names, 3) for name in names}
+    links = []
+    for number in range(200):
+        writer = names[number % len(names)]
+        readers = chance.sample(readers_by_writer[writer], chance.randint(1, 2))
+        links.append(writes(writer, f"topic-{number}"))
+        links += [reads(reader, f"topic-{number}") for reader in readers]
+    return build_report(links)

@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, get_args
 
 from starlette.routing import Route
 
-from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.service_health import Health
 from redbroker.admin.reports.services import LinkRow, ServiceMap, load_service_map
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -85,11 +84,11 @@ async def show_services(request: Request) -> Response:
 
 
 async def _load_report(request: Request) -> ServiceMap:
-    user = get_user(request)
-    report_request = ReportRequest(
-        sees_topic=user.sees_topic, sees_group=user.sees_group, redact_error=user.redact, allows=user.allows
-    )
-    return await load_service_map(get_console(request).engine, report_request)
+    """Return the map for the user, from the facts that all pages share. If these are old, ask Redis, or raise."""
+    console = get_console(request)
+    await console.history.refresh()
+    facts = await console.history.load_service_facts() if console.history.is_current else None
+    return await load_service_map(console.engine, get_user(request).build_report_request(), facts)
 
 
 def _count_other_dead_letters(report: ServiceMap, links: Sequence[LinkRow]) -> dict[str, int]:

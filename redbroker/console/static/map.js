@@ -1,5 +1,5 @@
 // Arranges the map of the services, and draws its arrows. The server has rendered each box, and the label of each arrow.
-// Dagre chooses the column and the y of each box. Boxes have fixed sizes, so rates and states never move one.
+// Dagre chooses the column and the y of each box. Rates and states change the size of no box, so they move none.
 
 "use strict";
 
@@ -21,7 +21,7 @@ function drawMap() {
   frame.style.display = "block";  // it is hidden until now, and hidden boxes have no size
   const boxes = [...canvas.querySelectorAll(".box")];
   const labels = [...canvas.querySelectorAll(".arrow")];
-  const structure = [...boxes, ...labels].map((element) => element.id).join();
+  const structure = [...boxes.map((box) => `${box.id} ${box.offsetHeight}`), ...labels.map((label) => label.id)].join();
   if (structure !== layout.structure) layout = { structure, graph: computeLayout(boxes, labels) };
   const { graph } = layout;
   const { columns, width } = spreadColumns(graph, frame.parentElement.clientWidth);
@@ -69,7 +69,7 @@ function measureClimb(graph) {
 
 function runDagre(boxes, labels) {
   const graph = new dagre.graphlib.Graph({ multigraph: true });
-  graph.setGraph({ rankdir: "LR", nodesep: boxes.length > 12 ? 20 : 36, edgesep: 18 });
+  graph.setGraph({ rankdir: "LR", nodesep: boxes.length > 12 ? 20 : 36, edgesep: labels.length > 60 ? 6 : 18 });
   for (const box of boxes) graph.setNode(box.id, { width: box.offsetWidth, height: box.offsetHeight });
   for (const label of labels) graph.setEdge(getEdge(label), {});
   dagre.layout(graph);

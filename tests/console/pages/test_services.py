@@ -15,9 +15,9 @@ from redbroker.console.pages import services
 from redbroker.engine.groups import service_reporter
 from tests.console.test_templates import GROUP, OUT_OF_SIGHT, PHONE, check_markup
 from tests.console.users import Person, acl, store, text_of, with_acls
-from tests.support.console import Site
-from tests.support.servers import Server
-from tests.support.service_maps import build_company, build_report, build_shop, reads, writes
+from tests.support.console import Site, running_console
+from tests.support.servers import Server, wait_until
+from tests.support.service_maps import build_company, build_report, build_shop, build_tangle, reads, writes
 from tests.support.waiting import until
 
 Show = Callable[[ServiceMap], None]
@@ -123,6 +123,14 @@ def test_each_user_sees_the_part_of_real_services_that_it_may(valkey: Server) ->
         )
 
 
+def test_without_redis_the_page_shows_no_old_map() -> None:
+    with Server() as server, running_console(server.url) as site:
+        site.run(run_shop)
+        assert "billing writes payments" in site.text("/services")
+        server.kill()
+        wait_until(lambda: site.get("/services").status_code == 503, 60)
+
+
 def test_an_empty_cluster_has_a_link_to_the_page(site: Site) -> None:
     assert '<a href="/services">Services</a>' in site.get("/").text
     assert "No services yet." in site.text("/services")
@@ -163,7 +171,7 @@ def test_a_map_with_too_many_arrows_has_its_tables(site: Site, show: Show) -> No
     assert 'id="map"' in site.get("/services?service=reader-1").text
 
 
-@pytest.mark.parametrize("build", [build_shop, build_company])
+@pytest.mark.parametrize("build", [build_shop, build_company, build_tangle])
 def test_nothing_overlaps_and_each_line_joins_its_boxes(tab: Any, show: Show, build: Callable[[], ServiceMap]) -> None:
     show(build())
     for path in ("/services", "/services?service=billing"):
