@@ -1,6 +1,7 @@
 """Take the pictures of docs/guides/console.md: `make docs` does it if Chromium is installed.
 
-The pictures show examples/shop.py after a minute, in a console of its own. That of a trace shows examples/services.
+The pictures show examples/shop.py after a minute, in a console of its own. The trace and the map show
+examples/services.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from typing import Any
 
 IMAGES = Path(__file__).parent / "images"
 SHOP_S = 75
-TRACE_S_MAX = 120
+RELOADS_MAX = 120
 PAGES = {
     "overview": "/",
     "messages": "/topics/orders?by=field&field=customer&q=Chiara&column=number&column=country&column=articles",
@@ -63,23 +64,40 @@ def picture_of_a_user(browser: Any, environment: dict[str, str]) -> None:
             worker.terminate()
 
 
-def picture_of_a_trace(browser: Any) -> None:
-    """Run examples/services, and save the trace of the order that is paid but not shipped."""
+def pictures_of_services(browser: Any) -> None:
+    """Run examples/services. Save the trace of the order that is paid but not shipped, and the map."""
     command = [sys.executable, "-m", "examples.services"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as services:
         try:
             assert services.stdout is not None
             url = next(line.split()[1] for line in services.stdout if line.startswith("console"))
             tab = browser.new_page(viewport={"width": 1180, "height": 590}, device_scale_factor=1.25)
-            for _ in range(TRACE_S_MAX):
-                tab.goto(f"{url}trace?value=order-1042")
-                if tab.locator(".verdict .badge").all_inner_texts() == ["3 done", "1 dead"]:
-                    tab.screenshot(path=IMAGES / "console-trace.png")
-                    return
-                time.sleep(1)
-            raise TimeoutError("The trace of order 1042 does not show that only shipping has failed.")
+            reload_until(tab, f"{url}trace?value=order-1042", ".verdict .badge", ["3 done", "1 dead"])
+            tab.screenshot(path=IMAGES / "console-trace.png")
+            picture_of_the_map(browser, url)
         finally:
             services.terminate()
+
+
+def picture_of_the_map(browser: Any, url: str) -> None:
+    """Save the map of examples/services and its problem, as soon as each of the seven arrows has a rate."""
+    tab = browser.new_page(viewport={"width": 1180, "height": 590}, device_scale_factor=1.5)
+    reload_until(tab, f"{url}services", "#map .arrow", [r"[1-9]\d*/s"] * 7)
+    problems = tab.locator("#attention").bounding_box()
+    clip = {"x": 0, "y": 0, "width": 1180, "height": problems["y"] + problems["height"] + 20}
+    tab.screenshot(path=IMAGES / "console-services.png", clip=clip)
+
+
+def reload_until(tab: Any, url: str, selector: str, patterns: list[str]) -> None:
+    """Load a page again and again, until the elements of a selector contain these patterns, one each."""
+    texts = []
+    for _ in range(RELOADS_MAX):
+        tab.goto(url)
+        texts = tab.locator(selector).all_inner_texts()
+        if len(texts) == len(patterns) and all(map(re.search, patterns, texts)):
+            return
+        time.sleep(1)
+    raise TimeoutError(f"{url} shows {texts} instead of {patterns}.")
 
 
 def main() -> None:
@@ -121,7 +139,7 @@ def main() -> None:
                     tab.wait_for_timeout(3_000)
                     tab.screenshot(path=IMAGES / f"console-{name}.png")
                 picture_of_a_user(browser, environment)
-                picture_of_a_trace(browser)
+                pictures_of_services(browser)
                 browser.close()
         finally:
             for process in (shop, dev):
