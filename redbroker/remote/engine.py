@@ -155,7 +155,7 @@ class RemoteEngine:
     async def store_service_report(self, report_id: str, report: ServiceReport) -> None:
         """Store what this process writes and reads. Kafka and workers of 0.9 store nothing. Raises KafkaError."""
         if self.brokers.has_api("store_service_report"):
-            response = await self.brokers.ask("store_service_report", id=report_id, text=encode_report(report))
+            response = await self.brokers.ask("store_service_report", report_id=report_id, text=encode_report(report))
             self.brokers.check(response)
 
     async def hidden_retries(self, topic: str, group: str) -> list[str]:

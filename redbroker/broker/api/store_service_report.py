@@ -1,7 +1,8 @@
 """StoreServiceReport: Stores what a process of the SDK writes and reads. Kafka does not have this API.
 
-* It needs no permission. The report is stored without the topics and groups that the client may not use in this way.
-* A report replaces only the one with the same `id` of the same user.
+* It needs Write or Read on any topic. The audit log has no line about it, because the user has asked for nothing.
+* The report is stored without the topics and groups that the client may not use in this way.
+* A report replaces only the one with the same `report_id` of the same user.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ API = api(
     flexible="0+",
     resource_permissions=(Permission.WRITE_TOPIC, Permission.READ_TOPIC, Permission.READ_GROUP),
     request="""
-        id                str
+        report_id         str
         text              bytes
     """,
     response="""
@@ -36,8 +37,10 @@ ID_CHARACTERS_MAX = 64
 
 @API
 async def store_service_report(request: Any, ctx: RequestContext) -> Any:
-    """Store the permitted part of a report. What is left out is no denial, because the user has asked for nothing."""
-    is_small = len(request.id) <= ID_CHARACTERS_MAX and len(request.text) <= REPORT_BYTES_MAX
+    """Store the permitted part of a report."""
+    if not (ctx.allows_any(Permission.WRITE_TOPIC) or ctx.allows_any(Permission.READ_TOPIC)):
+        raise KafkaError(ErrorCode.TOPIC_AUTHORIZATION_FAILED)
+    is_small = len(request.report_id) <= ID_CHARACTERS_MAX and len(request.text) <= REPORT_BYTES_MAX
     report = decode_report(bytes(request.text)) if is_small else None
     if report is None:
         raise KafkaError(ErrorCode.INVALID_REQUEST, "The report is malformed, or too large.")
@@ -49,7 +52,7 @@ async def store_service_report(request: Any, ctx: RequestContext) -> Any:
             flow = flow._replace(dead_letter_topic="")
         rates[flow] = rate
     permitted_report = report._replace(kind="sdk", rates=rates)
-    await store_report(ctx.engine.activity, request.id, permitted_report, owner=ctx.session.principal)
+    await store_report(ctx.engine.activity, request.report_id, permitted_report, owner=ctx.session.principal)
     return API.Response()
 
 

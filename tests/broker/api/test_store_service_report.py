@@ -17,7 +17,7 @@ from tests.support.worker import DirectWorker
 async def store(team: Team, *flows: Flow, report_id: str = "1", text: bytes | None = None) -> ErrorCode:
     if text is None:
         text = encode_report(ServiceReport(team.name, "sdk", "pod:1", dict.fromkeys(flows, 1.0)))
-    response = await team.worker.send(store_service_report.API, 0, id=report_id, text=text)
+    response = await team.worker.send(store_service_report.API, 0, report_id=report_id, text=text)
     return ErrorCode(response.error_code)
 
 
