@@ -34,10 +34,12 @@ async def load_description(cluster: Cluster, name: str) -> GroupSnapshot:
     """Load the snapshot of a group, with its open dead letters. Raises GROUP_ID_NOT_FOUND."""
     group = await load_snapshot(cluster, name)
     try:
-        group["open_dead_letters"] = await cluster.load_report(catalog.GROUP_DEAD_LETTERS, name)
+        rows = await cluster.load_report(catalog.GROUP_DEAD_LETTERS, name)
     except KafkaError as error:
         if error.code is not ErrorCode.UNSUPPORTED_VERSION:  # workers up to 0.9 lack this report
             group["open_dead_letters"] = None
+    else:
+        group["open_dead_letters"] = rows
     return group
 
 

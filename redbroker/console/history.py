@@ -25,6 +25,7 @@ from redbroker.admin.reports.service_facts import ServiceFacts, load_service_fac
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.health.memory import RecentMemory
+from redbroker.engine.streams import applications  # noqa: F401  else `load_service_facts` imports it while a page waits
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine

@@ -150,6 +150,7 @@ def test_json_has_each_record_and_how_far_the_search_has_looked(tmp_path: Path) 
     assert document == {
         "finished": True,
         "searched_values": False,
+        "outboxes_behind": [],
         "cursor": None,
         "searched_topics": 3,
         "searched_records": 4,

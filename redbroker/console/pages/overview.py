@@ -52,6 +52,7 @@ if TYPE_CHECKING:
 
     from redbroker.console.access import ConsoleUser
     from redbroker.console.context import Console
+    from redbroker.console.history import History
     from redbroker.engine import Engine
     from redbroker.engine.health.status import MasterStatus
 
@@ -71,18 +72,17 @@ async def show_overview(request: Request) -> Response:
     engine = console.engine
     history = console.history
     sees_cluster = user.sees_cluster
-    masters, shards, missing_workers, losses, renamed_readers, dead_letters, _ = await asyncio.gather(
+    masters, shards, missing_workers, losses, renamed_readers, (facts, dead_letters) = await asyncio.gather(
         read_masters(engine),
         read_voters(engine),
         refresh_workers(console),
         read_losses(engine, user),
         read_renamed_readers(request),
-        read_dead_letters(engine, user),
-        history.refresh(),
+        asyncio.gather(read_service_facts(history), read_dead_letters(engine, user)),
     )
     # Without writes, no process can report that it runs, so all services would seem to have stopped.
-    is_storage_down = any(master.rejects or not master.replies for master in masters)
-    facts = None if is_storage_down else await history.load_service_facts()
+    if any(master.rejects or not master.replies for master in masters):
+        facts = None
     service_map = build_service_map(facts or NO_FACTS, dead_letters or [], user.build_report_request())
     is_current = history.is_current and facts is not None and not service_map["unreadable_groups"]
     lag_rows = [row for row in history.lag_rows if user.sees_lag(row)]
@@ -204,6 +204,12 @@ def list_service_rows(service_map: ServiceMap) -> list[dict[str, Any]]:
     services = [service for service in service_map["services"] if service["kind"] != "group"]
     services.sort(key=lambda service: get_args(ServiceHealth).index(service["health"]))
     return [{**service, "groups": sorted(groups_by_service[service["name"]])} for service in services]
+
+
+async def read_service_facts(history: History) -> ServiceFacts | None:
+    """Take a new sample if it is time, and return what the map of services is built from; None after an error."""
+    await history.refresh()
+    return await history.load_service_facts()
 
 
 async def read_dead_letters(engine: Engine, user: ConsoleUser) -> list[DeadLetterRow] | None:

@@ -16,7 +16,6 @@ from redbroker.admin.reports.dead_letters import load_open_dead_letters
 from redbroker.admin.reports.service_facts import load_service_facts
 from redbroker.admin.reports.services import build_service_map
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import timeout
 from redbroker.base.units import format_count
 from redbroker.operations.dead_letters.letters import generalize_cause
 from redbroker.operations.trace.outboxes import LIST_COMMAND, describe_unsent_events
@@ -28,7 +27,6 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
 
 NAMES_MAX = 3
-LOAD_S_MAX = 15.0
 ERROR_LOCATION = re.compile(r" \(\S+:\d+ in [^()]+\)$")
 """The end of the reason of an outage, which differs for each function: ` (app.py:14 in book)`."""
 
@@ -63,10 +61,9 @@ async def load_incidents(engine: Engine) -> list[Incident]:
     """Return the incidents of the whole cluster. If something cannot be read, the last one is `UNREADABLE`."""
     request = ReportRequest()
     try:
-        async with timeout(LOAD_S_MAX):
-            facts = await load_service_facts(engine)
-            dead_letters = await load_open_dead_letters(engine, request)
-    except (KafkaError, TimeoutError):
+        facts = await load_service_facts(engine)
+        dead_letters = await load_open_dead_letters(engine, request)
+    except KafkaError:
         return [UNREADABLE]
     service_map = build_service_map(facts, dead_letters, request)
     incidents = [*find_service_incidents(service_map), *find_dead_letter_incidents(dead_letters)]
@@ -184,7 +181,7 @@ def _describe_late_group(group: str, links: Sequence[LinkRow], queues: set[str])
     )
     if any(link["health"] == "stopped" for link in links):
         readers = "processes" if subject == "queue" else "consumers"
-        effect = f"{backlog}Start its {readers}, or delete the {subject} if nobody needs it."
+        effect = f"{backlog}Start its {readers}, or delete the {subject} if it is no longer needed."
         return incident._replace(kind="stopped", sentence=f"{title} has no {readers}", effect=effect)
     # In a queue, a limit or a long job stops all progress, too.
     if subject == "group" and all(link["records_per_s"] == 0 for link in links):

@@ -1,4 +1,4 @@
-"""The open dead letters of each group, whatever their topic is called, and whoever shares it."""
+"""The open dead letters of each group, whatever their topic is called, also if groups share it."""
 
 from __future__ import annotations
 

@@ -68,7 +68,7 @@ def test_a_stopped_service_is_one_incident_with_all_its_groups_and_its_outbox() 
     assert headlines(shop=outbox(has_relay=False)) == ["Service shop has stopped"]
 
 
-def test_a_restart_an_idle_stop_and_a_pause_need_nobody() -> None:
+def test_a_restart_an_idle_stop_and_a_pause_are_no_incidents() -> None:
     assert headlines(link("shop", "a", members=0, lag=12, lag_s=20.0)) == []
     assert headlines(link("shop", "a", members=0)) == []
     assert headlines(link("shop", "mails", "mails", members=0, is_paused=True, **WAITING)) == []
