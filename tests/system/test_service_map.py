@@ -305,6 +305,8 @@ def test_kafka_clients_and_teams_see_their_part(teams: Teams) -> None:
 
     with contextlib.closing(archive):
         whole = asyncio.run(run_until_mapped())
+        checkout.flush(10)
+        stock.flush(10)
         of_alice = teams.user("alice").json("services")
         of_bob = teams.user("bob").json("services")
     kinds = {service["name"]: service["kind"] for service in whole["services"]}
