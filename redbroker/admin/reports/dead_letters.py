@@ -2,7 +2,7 @@
 
 A dead-letter topic can have any name, and several groups can share one. So the records decide: the newest one shows
 what a topic is, and the headers of each open one name its group. A process remembers what it has read, because pages
-ask every few seconds.
+ask every few seconds. Jobs can be large, so the topics of a queue are known by their names, and are not read.
 """
 
 from __future__ import annotations
@@ -21,12 +21,13 @@ from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.renames import find_new_name
 from redbroker.engine.log.dead_letter_marks import load_partition_marks
 from redbroker.engine.log.log import Read, ReadResult, gather_results
+from redbroker.engine.metadata.configs import queue_of
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA_PREFIX
 from redbroker.security.permissions import Permission
 from redbroker.wire.records import Record, iter_records, read_header
 
 if TYPE_CHECKING:
-    from redbroker.admin.reports import ReportRequest
+    from redbroker.admin.reports import PartitionRange, ReportRequest
     from redbroker.engine import Engine
     from redbroker.engine.log.log import Bounds, StoredBatch
     from redbroker.engine.log.offset_ranges import OffsetRanges
@@ -97,7 +98,7 @@ async def load_open_dead_letters(engine: Engine, request: ReportRequest) -> list
         candidates = [
             topic
             for topic in all_topics - memory.ordinary_until_s.keys()
-            if request.allows(Permission.READ_TOPIC, topic.name)
+            if request.allows(Permission.READ_TOPIC, topic.name) and not _has_jobs(engine, topic.name)
         ]
         for chunk in split_into_chunks(candidates, TOPICS_AT_ONCE):
             for result in await gather_results(_load_topic_rows(engine, topic, memory) for topic in chunk):
@@ -125,12 +126,23 @@ def select_visible_dead_letters(rows: Iterable[DeadLetterRow], request: ReportRe
     return [visible_rows[key] for key in sorted(visible_rows)]
 
 
+def _has_jobs(engine: Engine, topic: str) -> bool:
+    """Return whether a topic is that of a queue, or of one of its priorities."""
+    configs = engine.topics.configs
+    queue = queue_of(topic)
+    return configs.is_queue(topic) or (configs.is_queue(queue) and configs.is_priority_topic(topic, queue))
+
+
 async def _load_topic_rows(engine: Engine, topic: Topic, memory: _Memory) -> list[DeadLetterRow]:
     """Return the rows of one topic, and note in `memory` what was read. An ordinary topic has no rows."""
     results = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)], fail_fast=True)
     logs = [value_or_raise(result) for result in results]
     if all(log.high_watermark == log.log_start_offset for log in logs):
         return []
+    queue = topic.name.removesuffix(".dlq")
+    configs = engine.topics.configs
+    if configs.is_queue(queue) and configs.get_dead_letter_topic(queue) == topic.name:
+        return await _load_queue_rows(engine, queue, topic, logs)
     if topic not in memory.scans and not await _ends_with_dead_letter(engine, topic, logs):
         memory.ordinary_until_s[topic] = time.monotonic() + ORDINARY_S
         return []
@@ -149,6 +161,22 @@ async def _load_topic_rows(engine: Engine, topic: Topic, memory: _Memory) -> lis
         for group, count in (await _count_by_group(engine, counts)).items()
         if count
     ]
+
+
+async def _load_queue_rows(engine: Engine, queue: str, topic: Topic, logs: Sequence[Bounds]) -> list[DeadLetterRow]:
+    """Return the row of a queue's own dead-letter topic, unless it has no open dead letters."""
+    count = 0
+    for partition, log in enumerate(logs):
+        marks = await load_partition_marks(engine.storage, engine.log.partitions.get(topic, partition))
+        count += await _count_open(engine, topic, (partition, log.log_start_offset, log.high_watermark), marks.closed)
+    return [{"topic": topic.name, "group": queue, "open": count, "is_partial": False}] if count else []
+
+
+async def _count_open(engine: Engine, topic: Topic, offsets: PartitionRange, closed: OffsetRanges) -> int:
+    """Count the open records in a range of one partition, without reading them."""
+    _, start, end = offsets
+    [stored_count] = await count_records_in_ranges(engine, topic, [offsets])
+    return max(0, stored_count - closed.count(start, end))
 
 
 async def _count_by_group(engine: Engine, counts: Counter[_Failure | None]) -> Counter[str | None]:
@@ -199,8 +227,7 @@ async def _update_scan(engine: Engine, topic: Topic, partition: int, log: Bounds
         _add_to_scan(topic, result, closed, scan)
     if scan.next_offset >= end:
         return 0
-    [stored_count] = await count_records_in_ranges(engine, topic, [(partition, scan.next_offset, end)])
-    return max(0, stored_count - closed.count(scan.next_offset, end))
+    return await _count_open(engine, topic, (partition, scan.next_offset, end), closed)
 
 
 def _add_to_scan(topic: Topic, result: ReadResult, closed: OffsetRanges, scan: _Scan) -> None:

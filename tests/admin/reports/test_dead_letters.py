@@ -61,12 +61,21 @@ async def test_real_failures_count_for_their_groups_and_retries_do_not(valkey: S
         if number == 0:
             raise ValueError(number)
 
+    @app.queue("mails", retry=Retry(attempts=1)).function
+    async def greet() -> None:
+        raise ValueError
+
     async with Connection(valkey.url) as connection, app:
+        await greet.send()
         for number in range(3):
             await orders.send(number)
 
         async def has_all() -> bool:
-            return await count(connection) == {("parked", "billing"): 3, ("parked", "shipping"): 1}
+            return await count(connection) == {
+                ("parked", "billing"): 3,
+                ("parked", "shipping"): 1,
+                ("mails.dlq", "mails"): 1,
+            }
 
         await until(has_all)
 
