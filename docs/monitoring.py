@@ -86,6 +86,8 @@ def appended(text: MagicMock) -> Iterator[tuple[str, str, str]]:
 def describe_cause(cause: Cause) -> str:
     """A link to the alert, and when it counts as the cause."""
     conditions = [f"same `{label}`" for label in cause.same]
+    if cause.when:
+        conditions.append(f"if it has `{cause.when}`")
     if cause.only:
         conditions.append(f"only for `{cause.only}`")
     link = f"[{cause.alert}](#{cause.alert.lower()})"

@@ -42,7 +42,7 @@ inhibit_rules:
       - system=redbroker
       - alertname=~"GroupLagsBehind|GroupStandsStill|QueueFallsBehind|GroupRebalancesOften|AppLagsBehind|AppRetriesOften"
     equal: [cluster, group]
-  - source_matchers: [system=redbroker, alertname=AppStalls]
+  - source_matchers: [system=redbroker, alertname=AppStalls, group=""]
     target_matchers:
       - system=redbroker
       - alertname=~"OutboxBehind"
@@ -50,13 +50,14 @@ inhibit_rules:
   - source_matchers: [system=redbroker, alertname=AppUnhealthy]
     target_matchers:
       - system=redbroker
-      - alertname=~"AppStalls"
+      - alertname=~"AppRepeatsWork"
+      - cause=~"lost_lock|lost_partition"
     equal: [cluster, instance]
   - source_matchers: [system=redbroker, alertname=AppUnhealthy]
     target_matchers:
       - system=redbroker
-      - alertname=~"AppRepeatsWork"
-      - cause=~"lost_lock|lost_partition"
+      - alertname=~"AppStalls"
+      - waits_for!="outage"
     equal: [cluster, instance]
   - source_matchers: [system=redbroker, alertname=EventLoopSlow]
     target_matchers:
@@ -108,7 +109,7 @@ inhibit_rules:
     target_matchers:
       - system=redbroker
       - alertname=~"RedisRejectsWrites"
-      - reason=~"cluster|loading|replica"
+      - reason="cluster"
     equal: [cluster]
   - source_matchers: [system=redbroker, alertname=RedisDown]
     target_matchers:
@@ -120,6 +121,12 @@ inhibit_rules:
     target_matchers:
       - system=redbroker
       - alertname=~"RedisMemoryHigh|ReplicaMissing"
+    equal: [cluster, node]
+  - source_matchers: [system=redbroker, alertname=RedisDown]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"RedisRejectsWrites"
+      - reason=~"loading|replica"
     equal: [cluster, node]
   - source_matchers: [system=redbroker, alertname=RedisMemoryHigh]
     target_matchers:
@@ -158,7 +165,7 @@ inhibit_rules:
       - system=redbroker
       - alertname=~"RequestErrors|ProduceSlow"
     equal: [cluster]
-  - source_matchers: [system=redbroker, alertname=TierErrors]
+  - source_matchers: [system=redbroker, alertname=TierErrors, what="copy"]
     target_matchers:
       - system=redbroker
       - alertname=~"TierBehind"
@@ -172,10 +179,4 @@ inhibit_rules:
     target_matchers:
       - system=redbroker
       - alertname=~"WorkersMissing"
-    equal: [cluster]
-  - source_matchers: [system=redbroker, alertname=WorkerDown]
-    target_matchers:
-      - system=redbroker
-      - alertname=~"AppStalls"
-      - waits_for="broker"
     equal: [cluster]

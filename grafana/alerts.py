@@ -4,18 +4,20 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from grafana.queries import APPS, COPIES_IN_SYNC, COPY_IN_SYNC, ELECTIONS, HEARTBEAT, JOB, MEMORY_LIMIT
+from grafana.queries import APPS, COPIES_IN_SYNC, COPY_IN_SYNC, ELECTIONS, HEARTBEAT, JOB, MEMORY_LIMIT, OUTBOX_LATE_S
 
 
 class Cause(NamedTuple):
     """An alert that explains another one. While it fires, Alertmanager sends no notification of the other.
 
-    Both must have equal values of the labels in `same`. `only` is a matcher that the other alert must fit.
+    Both must have equal values of the labels in `same`. `only` is a matcher that the other alert must fit, and `when`
+    one that the cause must fit.
     """
 
     alert: str
     same: tuple[str, ...] = ()
     only: str = ""
+    when: str = ""
 
 
 class Alert(NamedTuple):
@@ -115,6 +117,7 @@ SAME_NODE = ("node",)
 SAME_PROCESS = ("instance",)
 SAME_GROUP = ("group",)
 GROUP_CANNOT_WORK = (*redis_fails(), Cause("AppDown", SAME_GROUP), Cause("AppStalls", SAME_GROUP))
+NO_OUTAGE = 'waits_for!="outage"'
 TIMEOUTS = 'cause=~"lost_lock|lost_partition"'
 LOSSES = 'cause=~"lost_lock|lost_partition|lost_commit|truncation"'
 """The causes of repeated work that no deployment or short outage has."""
@@ -187,7 +190,10 @@ ALERTS = [
         "30s",
         "critical",
         "Redis {{ $labels.node }} rejects writes. The reason: {{ $labels.reason }}.",
-        causes=(Cause("RedisDown", only='reason=~"cluster|loading|replica"'),),
+        causes=(
+            Cause("RedisDown", only='reason="cluster"'),
+            Cause("RedisDown", SAME_NODE, only='reason=~"loading|replica"'),
+        ),
         is_urgent=True,
     ),
     Alert(
@@ -395,7 +401,7 @@ ALERTS = [
         "10m",
         "warning",
         "Topic {{ $labels.topic }} is copied to the bucket {{ $value | humanizeDuration }} too late.",
-        causes=(*redis_fails(), Cause("TierNotOwned"), Cause("TierErrors")),
+        causes=(*redis_fails(), Cause("TierNotOwned"), Cause("TierErrors", when='what="copy"')),
     ),
     Alert(
         "TierNotOwned",
@@ -490,21 +496,19 @@ ALERTS = [
         "critical",
         "App {{ $labels.instance }} has made no progress{{ if $labels.group }} in group {{ $labels.group }}{{ end }}"
         " for at least {{ $value | humanizeDuration }}. It waits for: {{ $labels.waits_for }}.",
-        causes=(
-            *redis_fails(only='waits_for!="outage"'),
-            Cause("WorkerDown", only='waits_for="broker"'),
-            Cause("AppUnhealthy", SAME_PROCESS),
-        ),
+        # Not WorkerDown: clients move to another worker, or use none. And without workers, RedisDown cannot fire.
+        causes=(*redis_fails(only=NO_OUTAGE), Cause("AppUnhealthy", SAME_PROCESS, only=NO_OUTAGE)),
     ),
     Alert(
         "OutboxBehind",
         # Rejected events: before AppCannotSend is sent. Events that only wait: after AppStalls has fired.
-        f"max by (instance) (({OUTBOX_AGE} > 180 or {OUTBOX_AGE} and redbroker_client_outbox_failed_events > 0)"
-        " and redbroker_client_outbox_up == 1)",
+        f"max by (instance) (({OUTBOX_AGE} > {OUTBOX_LATE_S}"
+        f" or {OUTBOX_AGE} and redbroker_client_outbox_failed_events > 0) and redbroker_client_outbox_up == 1)",
         "15s",
         "critical",
         "Events in the outbox of app {{ $labels.instance }} are not sent, for {{ $value | humanizeDuration }} now.",
-        causes=(*redis_fails(), Cause("AppStalls", SAME_PROCESS)),
+        # A stall with a group is that of a handler, which does not hold up the outbox.
+        causes=(*redis_fails(), Cause("AppStalls", SAME_PROCESS, when='group=""')),
         is_urgent=True,
     ),
     Alert(

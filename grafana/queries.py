@@ -6,6 +6,7 @@ When a leader moves, a series can appear twice for a moment: `max by` selects on
 
 JOB = 'job="redbroker"'
 APPS = 'job="redbroker-apps"'
+OUTBOX_LATE_S = 180
 MEMORY_LIMIT = "((redbroker_redis_memory_max_bytes > 0) or redbroker_redis_memory_system_bytes)"
 COPY_IN_SYNC = "max by (shard, copy) (redbroker_quorum_copy_in_sync)"
 COPIES_IN_SYNC = f"sum by (shard) ({COPY_IN_SYNC})"

@@ -78,10 +78,9 @@ def format_alertmanager() -> str:
             symptoms_by_cause.setdefault(cause, []).append(alert.name)
     lines = []
     for cause, symptoms in sorted(symptoms_by_cause.items()):
-        targets = [OURS, match_names(symptoms)]
-        if cause.only:
-            targets.append(cause.only)
-        lines.append(f"  - source_matchers: [{OURS}, alertname={cause.alert}]")
+        sources = filter(None, [OURS, f"alertname={cause.alert}", cause.when])
+        targets = filter(None, [OURS, match_names(symptoms), cause.only])
+        lines.append(f"  - source_matchers: [{', '.join(sources)}]")
         lines.append("    target_matchers:")
         lines.extend(f"      - {matcher}" for matcher in targets)
         lines.append(f"    equal: [{', '.join(['cluster', *cause.same])}]")

@@ -171,7 +171,8 @@ INCIDENTS = {
         [
             "AppUnhealthy instance=a",
             "GroupStandsStill group=other",
-            "AppStalls instance=b group=third waits_for=outage",
+            "AppStalls instance=a group=third waits_for=outage",
+            "OutboxBehind instance=a",
             "AppBuriesRecords group=g topic=t",
         ],
         [
@@ -196,13 +197,23 @@ INCIDENTS = {
         ["RedisMemoryHigh node=a", "AppStalls instance=a waits_for=broker", "AppCannotSend instance=a topic=t"],
     ),
     "Redis down": (
-        ["RedisDown node=a", "RedisRejectsWrites node=c reason=memory", "RedisLostData"],
-        ["RedisRejectsWrites node=b reason=cluster", "MetricsStale instance=w", "OutboxBehind instance=a"],
+        [
+            "RedisDown node=a",
+            "RedisRejectsWrites node=c reason=memory",
+            "RedisRejectsWrites node=d reason=replica",
+            "RedisLostData",
+        ],
+        [
+            "RedisRejectsWrites node=a reason=loading",
+            "RedisRejectsWrites node=b reason=cluster",
+            "MetricsStale instance=w",
+            "OutboxBehind instance=a",
+        ],
     ),
-    "worker down": (
-        ["WorkerDown instance=w", "AppStalls instance=b group=g waits_for=handler"],
-        ["WorkersMissing", "AppStalls instance=a waits_for=broker"],
-    ),
+    "worker down": (["WorkerDown instance=w", "AppStalls instance=a waits_for=broker"], ["WorkersMissing"]),
+    "outbox without its database": (["AppStalls instance=a waits_for=outage"], ["OutboxBehind instance=a"]),
+    "bucket rejects copies": (["TierErrors what=copy"], ["TierBehind topic=t"]),
+    "bucket has a gap": (["TierErrors what=check", "TierBehind topic=t"], []),
     "outbox": (
         ["OutboxBehind instance=a", "AppCannotSend instance=b topic=t"],
         ["AppCannotSend instance=a topic=t"],
