@@ -53,8 +53,9 @@ class Source(NamedTuple):
     unknown_while: str
 
 
-PROMETHEUS = Source(down="", unknown_while="")
-"""For a count of what Prometheus can scrape. It is right also if nothing runs."""
+def ever_seen(selector: str, what: str) -> Source:
+    """Return the source of a count of things that run. Its 0 is bad only in a system that has such things."""
+    return Source(f"absent_over_time({selector}[1d])", f"Prometheus has seen no {what} for a day")
 
 
 class Number(NamedTuple):
@@ -73,15 +74,13 @@ class Number(NamedTuple):
     @property
     def queries(self) -> dict[str, str]:
         """The complete query, by its legend."""
-        query = f"({self.query}) or on () vector(0)"
-        if self.source.down:
-            query = f"({query}) unless on () ({self.source.down})"
+        query = f"(({self.query}) or on () vector(0)) unless on () ({self.source.down})"
         return {self.legend or self.title: query}
 
     @property
     def description(self) -> str:
         """What Grafana shows behind the title."""
-        return f"Unknown while {self.source.unknown_while}." if self.source.down else ""
+        return f"Unknown while {self.source.unknown_while}."
 
 
 Panel = Chart | Number

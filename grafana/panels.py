@@ -14,7 +14,6 @@ from grafana.panel_types import (
     GOOD,
     GOOD_IF_ONE,
     NEUTRAL,
-    PROMETHEUS,
     WARNING,
     Chart,
     Colours,
@@ -22,8 +21,9 @@ from grafana.panel_types import (
     Panel,
     Source,
     bad_from,
+    ever_seen,
 )
-from grafana.queries import APPS, COPIES_IN_SYNC, ELECTIONS, HEARTBEAT, JOB, MEMORY_LIMIT
+from grafana.queries import APPS, COPIES_IN_SYNC, ELECTIONS, HEARTBEAT, JOB, MEMORY_LIMIT, OUTBOX_LATE_S
 
 WINDOW = "[$__rate_interval]"
 GROUP_PARTITION = "group, topic, partition"
@@ -123,12 +123,13 @@ def service_problems(where: str, handlers: str) -> list[Panel]:
     )
     longest_stall = f'max({{__name__=~"{STALLS}", {where}}})'
     oldest_event = f"max(redbroker_client_outbox_oldest_seconds{{{where}}})"
+    outbox_colours = Colours(GOOD, {60: WARNING, OUTBOX_LATE_S: BAD})
     dead_in_handlers = new_events(f"redbroker_client_records_dead_total{{{handlers}}}")
     dead_in_streams = new_events(f"redbroker_streams_dead_total{{{where}}}")
     return [
         Number("Service processes down", "short", f"count({processes_down(where)})", bad_from(1), targets),
         Number("Longest stall or outage", "s", longest_stall, Colours(GOOD, {1: WARNING, 60: BAD}), processes),
-        Number("Oldest event in an outbox", "s", oldest_event, Colours(GOOD, {60: WARNING, 300: BAD}), outboxes),
+        Number("Oldest event in an outbox", "s", oldest_event, outbox_colours, outboxes),
         Number("New dead letters", "short", f"{dead_in_handlers} + {dead_in_streams}", bad_from(1), processes),
     ]
 
@@ -164,6 +165,7 @@ CLUSTER = Source(
     " or absent(count(redbroker_worker_ready) >= max(redbroker_workers))",
     "a Redis master does not respond, or Prometheus cannot scrape all workers",
 )
+ANY_SERVICE = ever_seen(f"up{{{APPS}}}", "service")
 SELECTED_APPS = all_processes(INSTANCE)
 SELECTED_STREAMS = Source(
     f"{processes_down(INSTANCE)} and on (instance) last_over_time({TASKS}[1d]) or absent({TASKS})",
@@ -186,7 +188,7 @@ def jobs(state: str) -> str:
 
 DASHBOARDS: dict[str, list[Panel]] = {
     "overview": [
-        Number("Workers up", "short", f"sum(up{{{JOB}}})", BAD_IF_ZERO, PROMETHEUS),
+        Number("Workers up", "short", f"sum(up{{{JOB}}})", BAD_IF_ZERO, ever_seen(f"up{{{JOB}}}", "worker")),
         Number(
             "Workers down",
             "short",
@@ -543,8 +545,8 @@ DASHBOARDS: dict[str, list[Panel]] = {
         ),
     ],
     "apps": [
-        Number("Processes up", "short", f"sum(redbroker_client_up{{{INSTANCE}}})", BAD_IF_ZERO, PROMETHEUS),
-        Number("Healthy", "short", f"sum({HEALTHY})", BAD_IF_ZERO, PROMETHEUS),
+        Number("Processes up", "short", f"sum(redbroker_client_up{{{INSTANCE}}})", BAD_IF_ZERO, ANY_SERVICE),
+        Number("Healthy", "short", f"sum({HEALTHY})", BAD_IF_ZERO, ANY_SERVICE),
         Number("Unhealthy", "short", f"count({HEALTHY} == 0)", bad_from(1), SELECTED_APPS),
         Number("Lag in records", "short", f"sum(redbroker_client_lag_records{{{HANDLED}}})", NEUTRAL, SELECTED_APPS),
         *service_problems(INSTANCE, HANDLED),
@@ -648,7 +650,7 @@ DASHBOARDS: dict[str, list[Panel]] = {
         ),
     ],
     "streams": [
-        Number("Tasks", "short", f"sum({TASKS})", BAD_IF_ZERO, PROMETHEUS),
+        Number("Tasks", "short", f"sum({TASKS})", BAD_IF_ZERO, ever_seen(TASKS, "stream application")),
         Number(
             "Records behind", "short", f"sum(redbroker_streams_lag_records{{{STREAMS}}})", NEUTRAL, SELECTED_STREAMS
         ),

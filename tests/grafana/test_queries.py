@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from grafana.panel_types import GOOD, Number
+from grafana.panel_types import BAD, BAD_IF_ZERO, Number
 from grafana.panels import DASHBOARDS
 from grafana.prometheus import filled
 
@@ -132,9 +132,26 @@ def test_no_number_is_green_when_all_processes_have_vanished(tmp_path: Path) -> 
     expectations: list[Expectation] = []
     for number in NUMBERS:
         [query] = number.queries.values()
-        can_be_green = GOOD in (number.colours.lowest, *number.colours.steps.values())
-        expectations.append((query, 50, None if can_be_green or number.source.down else 0))
+        expectations.append((query, 50, 0 if number.colours == BAD_IF_ZERO else None))
     check(tmp_path, dict.fromkeys(WORKER | SERVICE, ENDS), expectations)
+
+
+SENDER = {
+    'up{job="redbroker-apps", instance="s"}': "1x40",
+    'redbroker_client_up{instance="s"}': "1x40",
+    'redbroker_client_healthy{instance="s"}': "1x40",
+}
+
+
+@pytest.mark.parametrize("series", [WORKER, SENDER], ids=["only a worker", "only a service that sends"])
+def test_no_number_is_red_for_a_part_that_a_system_does_not_have(tmp_path: Path, series: Series) -> None:
+    expectations: list[Expectation] = []
+    for number in NUMBERS:
+        [query] = number.queries.values()
+        red_values = "== 0" if number.colours.lowest == BAD else "> 0"
+        if BAD in (number.colours.lowest, *number.colours.steps.values()):
+            expectations.append((f"({query}) {red_values}", 50, None))
+    check(tmp_path, series, expectations)
 
 
 @pytest.mark.parametrize(("values", "count"), [("5x40", 0), ("5x35 6x4", 1), ("_x35 2x5", 2)])
