@@ -97,7 +97,7 @@ inhibit_rules:
   - source_matchers: [system=redbroker, alertname=RedisDown]
     target_matchers:
       - system=redbroker
-      - alertname=~"WorkersMissing|CopyMissing|NoSpareCopy|ReplicasTooSlow|RequestErrors|ProduceSlow|GroupLagsBehind|GroupStandsStill|QueueFallsBehind|JobRunsTooLong|TransactionOpenTooLong|GroupRebalancesOften|CompactionFails|TierBehind|MetricsStale|AppUnhealthy|OutboxBehind|AppLagsBehind|StreamsLagBehind|AppRetriesOften|AppCannotSend"
+      - alertname=~"WorkersMissing|CopyMissing|NoSpareCopy|ReplicasTooSlow|RequestErrors|ProduceSlow|GroupLagsBehind|GroupStandsStill|QueueFallsBehind|JobRunsTooLong|TransactionOpenTooLong|GroupRebalancesOften|CompactionFails|TierBehind|MetricsStale|AppDown|AppUnhealthy|OutboxBehind|AppLagsBehind|StreamsLagBehind|AppRetriesOften|AppCannotSend"
     equal: [cluster]
   - source_matchers: [system=redbroker, alertname=RedisDown]
     target_matchers:
@@ -136,7 +136,7 @@ inhibit_rules:
   - source_matchers: [system=redbroker, alertname=RedisRejectsWrites]
     target_matchers:
       - system=redbroker
-      - alertname=~"WorkersMissing|RequestErrors|ProduceSlow|GroupLagsBehind|GroupStandsStill|QueueFallsBehind|JobRunsTooLong|TransactionOpenTooLong|GroupRebalancesOften|CompactionFails|TierBehind|MetricsStale|AppUnhealthy|OutboxBehind|AppLagsBehind|StreamsLagBehind|AppRetriesOften|AppCannotSend"
+      - alertname=~"WorkersMissing|RequestErrors|ProduceSlow|GroupLagsBehind|GroupStandsStill|QueueFallsBehind|JobRunsTooLong|TransactionOpenTooLong|GroupRebalancesOften|CompactionFails|TierBehind|MetricsStale|AppDown|AppUnhealthy|OutboxBehind|AppLagsBehind|StreamsLagBehind|AppRetriesOften|AppCannotSend"
     equal: [cluster]
   - source_matchers: [system=redbroker, alertname=RedisRejectsWrites]
     target_matchers:

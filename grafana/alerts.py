@@ -471,6 +471,8 @@ ALERTS = [
         "critical",
         "App {{ $labels.instance }}{{ if $labels.group }} of group {{ $labels.group }}{{ end }}"
         " cannot be scraped, has stopped, or its event loop is blocked.",
+        # Without Redis an app cannot start, and a handler whose sends fail may end it.
+        causes=redis_fails(),
     ),
     Alert(
         "AppUnhealthy",

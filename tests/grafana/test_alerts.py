@@ -190,11 +190,16 @@ INCIDENTS = {
         [
             "RedisRejectsWrites node=a reason=memory",
             "RedisMemoryHigh node=b",
-            "AppDown instance=b",
+            "WorkerDown instance=w",
             "AppStalls instance=c group=g waits_for=outage",
             "AppRepeatsWork instance=a cause=truncation",
         ],
-        ["RedisMemoryHigh node=a", "AppStalls instance=a waits_for=broker", "AppCannotSend instance=a topic=t"],
+        [
+            "RedisMemoryHigh node=a",
+            "AppDown instance=b",
+            "AppStalls instance=a waits_for=broker",
+            "AppCannotSend instance=a topic=t",
+        ],
     ),
     "Redis down": (
         [
