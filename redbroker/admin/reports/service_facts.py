@@ -101,6 +101,21 @@ class ServiceFacts(NamedTuple):
             unreadable_groups=list(filter(sees_group, self.unreadable_groups)),
         )
 
+    def drop_unrelated_reports(self) -> ServiceFacts:
+        """Return the facts with only the reports of processes that use one of their topics, with one of their groups.
+
+        The name of a service is not enough: two teams can choose the same one.
+        """
+
+        def is_related(seen: SeenReport) -> bool:
+            flows = seen.report.rates
+            return any(flow.topic in self.topics and (not flow.group or flow.group in self.groups) for flow in flows)
+
+        return self._replace(
+            processes=list(filter(is_related, self.processes)),
+            remembered=list(filter(is_related, self.remembered)),
+        )
+
 
 async def load_service_facts(
     engine: Engine, group_lags: Mapping[str, GroupLag | KafkaError] | None = None

@@ -44,10 +44,11 @@ async def load_service_map(engine: Engine, request: ReportRequest, facts: Servic
 def build_service_map(facts: ServiceFacts, dead_letters: Sequence[DeadLetterRow], request: ReportRequest) -> ServiceMap:
     """Return the map with the topics and groups that the reader may describe, and the services that use them."""
     facts = facts.select(request.sees_topic, request.sees_group)
+    if not request.allows(Permission.DESCRIBE_CLUSTER, CLUSTER_NAME):
+        facts = facts.drop_unrelated_reports()
     owner_topics = find_owner_topics(facts, dead_letters)
     links = find_links(facts, owner_topics, dead_letters)
-    sees_cluster = request.allows(Permission.DESCRIBE_CLUSTER, CLUSTER_NAME)
-    services = _build_service_rows(facts, links, includes_unlinked=sees_cluster)
+    services = _build_service_rows(facts, links)
     names = {service["name"] for service in services}
     links = [link for link in links if link["service"] in names]
     return {
@@ -58,7 +59,7 @@ def build_service_map(facts: ServiceFacts, dead_letters: Sequence[DeadLetterRow]
     }
 
 
-def _build_service_rows(facts: ServiceFacts, links: Sequence[LinkRow], *, includes_unlinked: bool) -> list[ServiceRow]:
+def _build_service_rows(facts: ServiceFacts, links: Sequence[LinkRow]) -> list[ServiceRow]:
     """Return the services that run, have stopped a short time ago, or for which work waits."""
     links_by_service = defaultdict[str, list[LinkRow]](list)
     for link in links:
@@ -66,11 +67,10 @@ def _build_service_rows(facts: ServiceFacts, links: Sequence[LinkRow], *, includ
     reports_by_service = defaultdict[str, list["SeenReport"]](list)
     for seen in facts.list_reports():
         reports_by_service[seen.report.service].append(seen)
-    names = {*links_by_service, *reports_by_service} if includes_unlinked else set(links_by_service)
     recent_names = {seen.report.service for seen in facts.processes}
 
     rows = []
-    for name in sorted(names):
+    for name in sorted({*links_by_service, *reports_by_service}):
         own_links = links_by_service[name]
         row = _build_service_row(facts, name, reports_by_service[name], own_links)
         has_work = any(link["lag"] or link["open_dead_letters"] or link["error"] for link in own_links)
