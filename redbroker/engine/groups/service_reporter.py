@@ -61,7 +61,7 @@ class ReportSchedule:
         while len(self._intervals) > 1 and now_s - self._intervals[1][0] >= RATE_WINDOW_S:
             self._intervals.popleft()
 
-        window_s = max(now_s - self._intervals[0][0], 0.001)
+        window_s = max(now_s - self._intervals[0][0], FIRST_LOOK_S)  # one record in a moment is no high rate
         records = sum((interval_records for _, interval_records in self._intervals), Counter[Flow]())
         rates = {flow: round(records[flow] / window_s, 2) for flow in counters.records}
         return ServiceReport(counters.service, counters.kind, counters.process, rates, counters.outbox)

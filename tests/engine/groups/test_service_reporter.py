@@ -42,3 +42,8 @@ def test_the_end_of_traffic_and_a_failed_row_are_reported_at_once() -> None:
 def test_a_counter_that_begins_again_does_not_change_the_rate() -> None:
     reports = simulate(lambda now_s: 40 * (now_s if now_s <= 100 else now_s - 100))
     assert {report.rates[ORDERS] for report in reports.values()} == {40}
+
+
+def test_the_first_record_of_a_new_client_is_no_high_rate() -> None:
+    report = ReportSchedule(now_s=0).measure(Counters("web", "kafka", "", {ORDERS: 1}), now_s=0.002)
+    assert report.rates[ORDERS] == 1
