@@ -21,6 +21,7 @@ SIMPLE_LENGTH_MAX = 238
 RERUN_SUFFIX = ".retry-0"
 """The end of the name of a topic with repairs: records that a user has sent to one group again."""
 RETRY_TOPIC = re.compile(r"(?P<stem>.+)\.retry-[0-9]+")
+USUAL_DEAD_LETTER_TOPIC = re.compile(r"(?i)dlq|dlt|dead|fail|error")
 
 
 class Reader(NamedTuple):

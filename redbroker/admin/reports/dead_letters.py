@@ -17,6 +17,7 @@ from weakref import WeakKeyDictionary
 
 from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
+from redbroker.base.retry_topics import USUAL_DEAD_LETTER_TOPIC
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.renames import find_new_name
 from redbroker.engine.log.dead_letter_marks import load_partition_marks
@@ -192,11 +193,18 @@ async def _count_by_group(engine: Engine, counts: Counter[_Failure | None]) -> C
 
 
 async def _ends_with_dead_letter(engine: Engine, topic: Topic, logs: Sequence[Bounds]) -> bool:
-    """Return whether the newest batch of a topic that is not empty begins with a dead letter."""
+    """Return whether the newest batch of a topic that is not empty begins with a dead letter.
+
+    A batch in the bucket is read only if the topic's name suggests dead letters: each such read can take seconds.
+    """
     filled_partitions = [partition for partition, log in enumerate(logs) if log.high_watermark > log.log_start_offset]
     partition = max(filled_partitions, key=lambda partition: logs[partition].max_timestamp)
     log = logs[partition]
-    for offset in reversed(range(log.log_start_offset, log.high_watermark)[-MARKERS_MAX:]):
+    start_offset = log.log_start_offset
+    if topic.tiered and not USUAL_DEAD_LETTER_TOPIC.search(topic.name):
+        state = await engine.log.partitions.load_state(engine.log.partitions.get(topic, partition), fail_fast=True)
+        start_offset = max(start_offset, state.local_start_offset)
+    for offset in reversed(range(start_offset, log.high_watermark)[-MARKERS_MAX:]):
         [result] = await engine.log.read([Read(topic, partition, offset, max_bytes=1)], max_bytes=1)
         if isinstance(result, KafkaError):  # such as a bucket that this process cannot read
             return False

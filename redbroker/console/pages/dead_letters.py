@@ -10,6 +10,7 @@ from starlette.routing import Route
 
 from redbroker.admin.renames import load_visible_renames
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.retry_topics import USUAL_DEAD_LETTER_TOPIC
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user, load_topic
 from redbroker.console.pages.message import HEADERS_MAX
@@ -18,7 +19,6 @@ from redbroker.console.previewing import PreviewCluster
 from redbroker.console.rendering import render_page
 from redbroker.console.values import TEXT_CHARS, display_bytes, indent_json
 from redbroker.operations.dead_letters.letters import (
-    USUAL_DEAD_LETTER_TOPIC,
     DeadLetter,
     count_by_state,
     find_dead_letter_topics,

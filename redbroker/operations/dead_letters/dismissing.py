@@ -13,9 +13,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import UsageError
+from redbroker.base.retry_topics import USUAL_DEAD_LETTER_TOPIC
 from redbroker.operations.dead_letters.lease import hold_lease
 from redbroker.operations.dead_letters.letters import (
-    USUAL_DEAD_LETTER_TOPIC,
     DeadLetter,
     Span,
     generalize_cause,

@@ -41,7 +41,6 @@ RECENT_BYTES = 16 << 20
 VARIABLE_WORD = re.compile(r"(?<!\w)(?![45]\d\d(?![\w.:/@-]))[\w.:/@-]*\d[\w:/@-]*")
 """A word with a digit, but not a status code of HTTP."""
 CAUSE_LENGTH_MAX = 200
-USUAL_DEAD_LETTER_TOPIC = re.compile(r"(?i)dlq|dlt|dead|fail|error")
 
 
 class DeadLetter(NamedTuple):

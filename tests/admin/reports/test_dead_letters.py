@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from redbroker.admin.reports.dead_letters import load_open_dead_letters
 from redbroker.engine.log.dead_letter_marks import store_marks
 from redbroker.operations.dead_letters.letters import count_by_state
 from tests.support.servers import Server
+from tests.support.tiered import LOCAL_NOTHING, copied_topic, copy, local_range, tiered_engine
 from tests.support.waiting import until
 
 
@@ -129,3 +131,26 @@ async def test_a_reader_gets_neither_unreadable_topics_nor_the_names_of_hidden_g
     await count(connection)  # what this has read must not reach the next reader
     visible = await count(connection, sees_group=lambda name: name == "a", allows=lambda _, name: name == "parked")
     assert visible == {("parked", "a"): 1, ("parked", None): 2}
+
+
+async def test_only_topics_with_the_name_of_dead_letters_are_read_from_the_bucket(
+    valkey: Server, connection: Connection, tmp_path: Path
+) -> None:
+    async with tiered_engine(valkey.url, tmp_path) as worker:
+        archive = await copied_topic(worker, batches=3, name="archive")
+        letters = await worker.topics.create("orders.dlq", configs=LOCAL_NOTHING)
+        await worker.topics.create("parked", configs=LOCAL_NOTHING)
+        await connection.engine.topics.reload()
+        await bury(connection, "parked", "a")
+        async with Producer(connection) as producer:
+            await producer.send("orders.dlq", bytes(30_000), headers=failure_of("b"), timestamp_ms=1_000)
+        await copy(worker, letters)
+        assert await local_range(worker, archive) == (0, 6, 6)
+        assert await local_range(worker, letters) == (0, 1, 1)
+
+        valkey.command("CONFIG", "RESETSTAT")
+        request = ReportRequest(allows=lambda _, name: name != "orders.dlq")
+        assert [row["topic"] for row in await load_open_dead_letters(connection.engine, request)] == ["parked"]
+        assert "publish" not in str(valkey.command("INFO", "commandstats"))  # no worker was asked for records
+        rows = await load_open_dead_letters(worker, ReportRequest())
+        assert [(row["topic"], row["group"]) for row in rows] == [("orders.dlq", "b"), ("parked", "a")]
