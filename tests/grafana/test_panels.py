@@ -117,6 +117,7 @@ def test_panels_and_alerts_use_only_metrics_and_labels_that_exist() -> None:
     for metric, kind, names in re.findall(r"^(\w+): (counter|gauge|histogram) \{(.*)\}$", interface, re.M):
         for suffix in ("_bucket", "_count", "_sum") if kind == "histogram" else ("",):
             labels[metric + suffix] = {"instance", "job", *names.split(", ")}
+    labels["redbroker_redis_rejects_writes"].add("reason")  # the list is from a Redis that accepts writes
     for query in [*QUERIES.values(), *(alert.query for alert in ALERTS)]:
         for metric, selector in re.findall(r"\b((?:redbroker|kafka)_\w+)(\{[^}]*\})?", query):
             assert metric in labels, query
