@@ -14,7 +14,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.console.context import get_console, get_user
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import render_page
-from redbroker.console.service_map import draw_all, draw_service
+from redbroker.console.service_map import Picture, draw_all, draw_service
 
 if TYPE_CHECKING:
     from starlette.requests import Request
@@ -25,6 +25,10 @@ LINKS_MAX = 50
 PROBLEMS_MAX = 10
 ARROWS_MAX = 400
 """A browser needs seconds to arrange more, and the picture would explain nothing."""
+SERVICES_MAX = 400
+"""The console needs seconds to choose the arrows between more."""
+WAIT_S = 1.0
+NO_REPORTS = "Redis rejects writes, so no service can report that it runs."
 WORST_FIRST = get_args(Health)
 COLUMNS: Mapping[str, Callable[[LinkRow], Any]] = {
     "service": lambda link: link["service"],
@@ -49,12 +53,13 @@ async def show_services(request: Request) -> Response:
     focus = request.query_params.get("service", "")
     if focus and focus not in services:
         raise KafkaError(ErrorCode.RESOURCE_NOT_FOUND, f"There is no service {focus!r}.")
+    picture: Picture | None
     if focus:
         picture = draw_service(report, focus)
         links = links_by_service[focus]
         listed_services = [services[focus]]
     else:
-        picture = draw_all(report)
+        picture = draw_all(report) if len(services) <= SERVICES_MAX else None
         links = report["links"]
         listed_services = sorted(services.values(), key=lambda service: WORST_FIRST.index(service["health"]))
 
@@ -66,7 +71,7 @@ async def show_services(request: Request) -> Response:
         request,
         "services/services.html",
         focus=focus,
-        picture=picture if len(picture.arrows) <= ARROWS_MAX else None,
+        picture=picture if picture and len(picture.arrows) <= ARROWS_MAX else None,
         services=services,
         listed_services=listed_services,
         topics={topic["name"]: topic for topic in report["topics"]},
@@ -86,6 +91,8 @@ async def show_services(request: Request) -> Response:
 async def _load_report(request: Request) -> ServiceMap:
     """Return the map for the user, from the facts that all pages share. If these are old, ask Redis, or raise."""
     console = get_console(request)
+    if await console.engine.storage.rejections(WAIT_S):
+        raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, NO_REPORTS)
     await console.history.refresh()
     facts = await console.history.load_service_facts() if console.history.is_current else None
     return await load_service_map(console.engine, get_user(request).build_report_request(), facts)

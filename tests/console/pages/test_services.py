@@ -131,6 +131,15 @@ def test_without_redis_the_page_shows_no_old_map() -> None:
         wait_until(lambda: site.get("/services").status_code == 503, 60)
 
 
+def test_the_page_blames_no_service_while_redis_rejects_writes() -> None:
+    with Server() as server, running_console(server.url) as site:
+        assert "No services yet." in site.text("/services")
+        server.command("CONFIG", "SET", "min-replicas-to-write", 1)
+        wait_until(lambda: services.NO_REPORTS in site.get("/services").text)
+        server.command("CONFIG", "SET", "min-replicas-to-write", 0)
+        wait_until(lambda: "No services yet." in site.get("/services").text)
+
+
 def test_an_empty_cluster_has_a_link_to_the_page(site: Site) -> None:
     assert '<a href="/services">Services</a>' in site.get("/").text
     assert "No services yet." in site.text("/services")
@@ -163,12 +172,14 @@ def test_each_problem_is_a_sentence_and_a_row_without_scripts(site: Site, show: 
     assert "purchasing" not in focused_text
 
 
-def test_a_map_with_too_many_arrows_has_its_tables(site: Site, show: Show) -> None:
+def test_a_map_that_is_too_large_has_its_tables(site: Site, show: Show) -> None:
     links = [writes(f"writer-{number}", f"topic-{number}") for number in range(21)]
     links += [reads(f"reader-{reader}", f"topic-{number}") for reader in range(21) for number in range(21)]
     show(build_report(links))
-    assert "too many arrows to draw" in site.text("/services")
+    assert "too large to draw" in site.text("/services")
     assert 'id="map"' in site.get("/services?service=reader-1").text
+    show(build_report([writes(f"writer-{number}", f"topic-{number}") for number in range(services.SERVICES_MAX + 1)]))
+    assert "too large to draw" in site.text("/services")
 
 
 @pytest.mark.parametrize("build", [build_shop, build_company, build_tangle])
