@@ -88,13 +88,21 @@ def new_events(counter: str) -> str:
 
 
 def new_records(end_offset: str) -> str:
-    """Return the query for the records that partitions have received within the time range of the dashboard."""
+    """Return the query for the records that each partition has received within the time range of the dashboard."""
     now = f"max by (topic, partition) ({end_offset})"
     lowest = f"min by (topic, partition) (min_over_time({end_offset}[$__range]))"
     existed = f"max by (topic, partition) (last_over_time({end_offset}[10m] offset $__range))"
     # A topic that was created for its first record is never seen empty.
     created = f"{now} unless {existed} and on () (redbroker_workers offset $__range)"
-    return f"sum({created} or {now} - {lowest})"
+    return f"({created} or {now} - {lowest})"
+
+
+def only_of_queues(dead_letters: str) -> str:
+    """Restrict a query to the dead-letter topics of queues. Those of subscriptions have similar names."""
+    queues = f"group by (group) (last_over_time({WAITING_S}[$__range]))"
+    of_sdk = f'label_replace({queues}, "topic", "$1.dlq", "group", "(.+)")'
+    of_kafka_clients = 'redbroker_partition_end_offset{topic=~"dlq[.].+"}'
+    return f"({dead_letters} and on (topic) ({of_sdk} or {of_kafka_clients}))"
 
 
 def processes_down(where: str) -> str:
@@ -152,7 +160,8 @@ LETTERS = 'redbroker_partition_end_offset{topic=~"$group[.]dlq|dlq[.].+"}'
 TIERED = f"max by (topic, partition) (redbroker_tier_bytes{{{TOPIC}}})"
 DELETED = stored_rate(f"redbroker_partition_start_offset{{{TOPIC}}}", "topic, partition")
 FINISHED = stored_rate(f"redbroker_share_finished_records_total{{{GROUP}}}", GROUP_PARTITION)
-BURIED = stored_rate(LETTERS, "topic, partition")
+NEW_LETTERS = only_of_queues(new_records(LETTERS))
+BURIED = only_of_queues(stored_rate(LETTERS, "topic, partition"))
 MEMORY_KEPT = "(redbroker_redis_memory_used_bytes - redbroker_redis_memory_evictable_bytes)"
 HEALTHY = f"redbroker_client_healthy{{{INSTANCE}}}"
 TASKS = f"redbroker_streams_tasks{{{STREAMS}}}"
@@ -368,7 +377,7 @@ DASHBOARDS: dict[str, list[Panel]] = {
         Number("Waiting", "short", f"sum({jobs('waiting')})", NEUTRAL, CLUSTER),
         Number("Oldest waiting job", "s", f"max({WAITING_S})", TOO_LATE, CLUSTER),
         Number("Running", "short", f"sum({jobs('running')})", NEUTRAL, CLUSTER),
-        Number("Jobs that became dead letters", "short", new_records(LETTERS), bad_from(1), CLUSTER),
+        Number("Jobs that became dead letters", "short", f"sum({NEW_LETTERS})", bad_from(1), CLUSTER),
         Chart("Waiting jobs", "short", {"{{group}}": jobs("waiting")}),
         Chart("Oldest waiting job by queue", "s", {"{{group}}": f"max by (group) ({WAITING_S})"}),
         Chart(

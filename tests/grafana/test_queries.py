@@ -159,6 +159,9 @@ def test_only_the_dead_letters_of_the_time_range_are_new(tmp_path: Path, values:
     series = {
         'redbroker_client_records_dead_total{instance="s", topic="t", group="g"}': values,
         'redbroker_partition_end_offset{topic="mails.dlq", partition="0"}': values,
+        'redbroker_share_waiting_seconds{group="mails", topic="mails", partition="0"}': "0x40",
+        # A subscription is no queue.
+        'redbroker_partition_end_offset{topic="billing.dlq", partition="0"}': "0+1x40",
     }
     queries = [query_of("overview", "New dead letters"), query_of("queues", "Jobs that became dead letters")]
     check(tmp_path, WORKER | SERVICE | series, [(query, 200, count) for query in queries])
