@@ -19,6 +19,7 @@ from redbroker.admin.reports.service_health import assess_outbox, find_worst
 from redbroker.admin.reports.service_links import find_links
 from redbroker.admin.reports.service_rows import LinkRow, OutboxRow, ProcessRow, ServiceMap, ServiceRow, TopicRow
 from redbroker.admin.reports.service_topics import find_owner_topics
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.security.acls import CLUSTER_NAME
 from redbroker.security.permissions import Permission
 
@@ -31,10 +32,14 @@ if TYPE_CHECKING:
 __all__ = ["LinkRow", "OutboxRow", "ProcessRow", "ServiceMap", "ServiceRow", "TopicRow", "load_service_map"]
 
 OUTBOX_TABLE = "redbroker_outbox"
+PROBE_WAIT_S = 1.0
+NO_REPORTS = "Redis rejects writes, so no service can report that it runs; fix: `redbroker doctor` names the cause."
 
 
 async def load_service_map(engine: Engine, request: ReportRequest, facts: ServiceFacts | None = None) -> ServiceMap:
     """Return the map as far as the reader may see it. Several readers can share `facts`. Raises KafkaError."""
+    if await engine.storage.rejections(PROBE_WAIT_S):  # all services would seem to have stopped
+        raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, NO_REPORTS)
     if facts is None:
         facts = await load_service_facts(engine)
     dead_letters = await load_open_dead_letters(engine, request)

@@ -27,8 +27,6 @@ ARROWS_MAX = 400
 """A browser needs seconds to arrange more, and the picture would explain nothing."""
 SERVICES_MAX = 400
 """The console needs seconds to choose the arrows between more."""
-WAIT_S = 1.0
-NO_REPORTS = "Redis rejects writes, so no service can report that it runs."
 WORST_FIRST = get_args(Health)
 COLUMNS: Mapping[str, Callable[[LinkRow], Any]] = {
     "service": lambda link: link["service"],
@@ -91,8 +89,6 @@ async def show_services(request: Request) -> Response:
 async def _load_report(request: Request) -> ServiceMap:
     """Return the map for the user, from the facts that all pages share. If these are old, ask Redis, or raise."""
     console = get_console(request)
-    if await console.engine.storage.rejections(WAIT_S):
-        raise KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, NO_REPORTS)
     await console.history.refresh()
     facts = await console.history.load_service_facts() if console.history.is_current else None
     return await load_service_map(console.engine, get_user(request).build_report_request(), facts)

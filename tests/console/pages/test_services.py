@@ -135,7 +135,7 @@ def test_the_page_blames_no_service_while_redis_rejects_writes() -> None:
     with Server() as server, running_console(server.url) as site:
         assert "No services yet." in site.text("/services")
         server.command("CONFIG", "SET", "min-replicas-to-write", 1)
-        wait_until(lambda: services.NO_REPORTS in site.get("/services").text)
+        wait_until(lambda: "Redis rejects writes" in site.get("/services").text)
         server.command("CONFIG", "SET", "min-replicas-to-write", 0)
         wait_until(lambda: "No services yet." in site.get("/services").text)
 
