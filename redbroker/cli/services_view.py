@@ -117,6 +117,8 @@ def describe_link(link: LinkRow) -> str:
 
 def describe_outbox(outbox: OutboxRow) -> str:
     """Say how many rows wait in an outbox."""
+    if outbox["outage_s"]:
+        return f"outage for {format_duration(outbox['outage_s'])} (it cannot use its database)"
     if not outbox["waiting"]:
         return "empty"
     description = f"{outbox['waiting']:,} waiting for up to {format_duration(outbox['oldest_s'])}"

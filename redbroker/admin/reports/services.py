@@ -124,8 +124,9 @@ def _build_outbox_rows(facts: ServiceFacts, reports: Sequence[SeenReport]) -> li
         if outbox is None:
             continue
         has_relay = facts.is_running(seen)
+        report_age_s = max(0, facts.now_ms - seen.time_ms) / 1000
         if outbox.is_stuck:
-            outbox = outbox._replace(oldest_s=outbox.oldest_s + max(0, facts.now_ms - seen.time_ms) / 1000)
+            outbox = outbox._replace(oldest_s=outbox.oldest_s + report_age_s)
         elif not has_relay:  # these rows were on their way
             outbox = outbox._replace(waiting=0, oldest_s=0.0)
         row: OutboxRow = {
@@ -133,6 +134,7 @@ def _build_outbox_rows(facts: ServiceFacts, reports: Sequence[SeenReport]) -> li
             "waiting": outbox.waiting,
             "failed": outbox.failed,
             "oldest_s": round(outbox.oldest_s, 1),
+            "outage_s": round(outbox.outage_s + report_age_s, 1) if outbox.outage_s and has_relay else None,
             "has_relay": has_relay,
             "seen_ms": seen.time_ms,
             "health": "fine",

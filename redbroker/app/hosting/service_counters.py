@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, cast
@@ -20,6 +21,9 @@ if TYPE_CHECKING:
     from redbroker.app.streams.runner import StreamRunner
     from redbroker.client.producer.producer import Producer
 
+OUTAGE_S = 4.0
+"""An outbox has an outage if it cannot use its database for so long. It replaces a dropped connection sooner."""
+
 
 class ServiceCounters:
     """The counters of one run of an app. It keeps `runners` after they have stopped, for the last report."""
@@ -30,6 +34,7 @@ class ServiceCounters:
         self._producer = producer
         self._earlier_waiting_jobs = Counter(sender.waiting_job_counts)
         self._runners: list[Runner] = []
+        self._unreachable_since_s: float | None = None
 
     def read(self, runners: list[Runner]) -> Counters:
         """Return the counters, with those of these runners, or of the last ones if there are none any more."""
@@ -40,13 +45,23 @@ class ServiceCounters:
         outbox = None
         for runner in self._runners:
             if isinstance(runner, Relay):
-                health = runner.health()
-                outbox = OutboxState(health["waiting"], health["failed"], round(health["oldest_s"], 1))
+                outbox = self._read_outbox(runner)
                 continue
             for flow, count in _count_records(runner):
                 records[flow] += count
         process = build_own_label(self._service, handler="").process
         return Counters(self._service, "sdk", process, records, outbox)
+
+    def _read_outbox(self, relay: Relay) -> OutboxState:
+        health = relay.health()
+        outbox = OutboxState(health["waiting"], health["failed"], round(health["oldest_s"], 1))
+        if health["state"] != "unreachable":
+            self._unreachable_since_s = None
+            return outbox
+        if self._unreachable_since_s is None:
+            self._unreachable_since_s = time.monotonic()
+        outage_s = time.monotonic() - self._unreachable_since_s
+        return outbox._replace(outage_s=round(outage_s, 1)) if outage_s >= OUTAGE_S else outbox
 
 
 def _count_records(runner: Runner) -> Iterator[tuple[Flow, int]]:

@@ -83,11 +83,12 @@ class ReportSchedule:
         self._stored_s = now_s
 
 
-def _describe_trouble(outbox: OutboxState | None) -> tuple[int, int] | None:
+def _describe_trouble(outbox: OutboxState | None) -> tuple[int, int, bool] | None:
     """Return what is news about an outbox. The rows that pass through a healthy one are not."""
     if outbox is None:
         return None
-    return (outbox.waiting, outbox.failed) if outbox.is_stuck else (0, 0)
+    has_outage = outbox.outage_s > 0
+    return (outbox.waiting, outbox.failed, has_outage) if outbox.is_stuck else (0, 0, has_outage)
 
 
 class ServiceReporter:

@@ -40,11 +40,15 @@ class Flow(NamedTuple):
 
 
 class OutboxState(NamedTuple):
-    """The rows of an outbox that are not sent. `failed` ones are among the `waiting` ones."""
+    """The rows of an outbox that are not sent. `failed` ones are among the `waiting` ones.
+
+    outage_s   for how long it cannot use its database, or 0. The other numbers are from before that
+    """
 
     waiting: int
     failed: int
     oldest_s: float
+    outage_s: float = 0.0
 
     @property
     def is_stuck(self) -> bool:
@@ -141,8 +145,8 @@ def _decode_rates(writes: list[Any], reads: list[Any]) -> dict[Flow, float]:
 
 def _decode_outbox(row: Any) -> OutboxState | None:
     match row:
-        case [waiting, failed, oldest_s, *_] if all(map(_is_amount, (waiting, failed, oldest_s))):
-            return OutboxState(int(waiting), int(failed), float(oldest_s))
+        case [waiting, failed, oldest_s, outage_s, *_] if all(map(_is_amount, (waiting, failed, oldest_s, outage_s))):
+            return OutboxState(int(waiting), int(failed), float(oldest_s), float(outage_s))
     return None
 
 

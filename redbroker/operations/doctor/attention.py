@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.admin.reports import ReportRequest
@@ -81,7 +81,7 @@ def find_service_incidents(service_map: ServiceMap) -> list[Incident]:
         for service in service_map["services"]
         if service["health"] == "stopped" and service["state"] == "stopped" and service["kind"] != "group"
     ]
-    incidents = list(_find_outages(links, queues))
+    incidents = list(_find_outages(service_map["services"], links, queues))
     incidents += [_describe_stopped_service(service, links, queues) for service in stopped_services]
     explained_groups = {group for incident in incidents for group in incident.groups}
 
@@ -98,7 +98,7 @@ def find_service_incidents(service_map: ServiceMap) -> list[Incident]:
         name = service["name"]
         for outbox in service["outboxes"]:
             is_explained = name in stopped_names or (name in services_in_outage and not outbox["failed"])
-            if outbox["health"] != "fine" and not is_explained:
+            if outbox["health"] not in ("fine", "outage") and not is_explained:
                 incidents.append(_describe_late_outbox(name, outbox))
     return incidents + [incident for incident in group_incidents if incident.kind == "behind"]
 
@@ -125,28 +125,64 @@ def find_dead_letter_incidents(rows: Sequence[DeadLetterRow]) -> Iterator[Incide
         )
 
 
-def _find_outages(links: Sequence[LinkRow], queues: set[str]) -> Iterator[Incident]:
-    """Yield one incident for all handlers and jobs that wait because of the same error, also in several services."""
+def _find_outages(services: Sequence[ServiceRow], links: Sequence[LinkRow], queues: set[str]) -> Iterator[Incident]:
+    """Yield one incident for all handlers and jobs that wait because of the same error, also in several services.
+
+    Outboxes do not report their error. Those without their database join the outage that is most likely theirs.
+    """
     links_by_cause = defaultdict[str, list["LinkRow"]](list)
     for link in links:
         if link["outage"]:
             error = ERROR_LOCATION.sub("", link["outage"]["reason"])
             links_by_cause[generalize_cause(error)].append(link)
-    for own_links in links_by_cause.values():
-        outages = [link["outage"] for link in own_links if link["outage"]]
+    outage_s_by_outbox = {
+        service["name"]: outbox["outage_s"]
+        for service in services
+        for outbox in service["outboxes"]
+        if outbox["outage_s"]
+    }
+    outages = list(links_by_cause.values())
+    if outage_s_by_outbox:
+        database_links = _find_database_outage(outages, outage_s_by_outbox)
+        yield _describe_outage(database_links, outage_s_by_outbox, queues)
+        outages = [own_links for own_links in outages if own_links is not database_links]
+    for own_links in outages:
+        yield _describe_outage(own_links, {}, queues)
+
+
+def _find_database_outage(outages: Sequence[list[LinkRow]], outage_s_by_outbox: Mapping[str, float]) -> list[LinkRow]:
+    """Return the links of an outage in a service of these outboxes, or else of the one that began nearest in time."""
+    outage_s = max(outage_s_by_outbox.values())
+
+    def measure_distance(links: Sequence[LinkRow]) -> tuple[bool, float]:
+        is_elsewhere = not any(link["service"] in outage_s_by_outbox for link in links)
+        duration_s = max(link["outage"]["duration_s"] for link in links if link["outage"])
+        return is_elsewhere, abs(duration_s - outage_s)
+
+    return min(outages, key=measure_distance, default=[])
+
+
+def _describe_outage(links: Sequence[LinkRow], outage_s_by_outbox: Mapping[str, float], queues: set[str]) -> Incident:
+    effect = ""
+    outages = [link["outage"] for link in links if link["outage"]]
+    if outages:
         first = min(outages, key=lambda outage: outage["since_ms"])
-        services = sorted({link["service"] for link in own_links})
         functions = _list_names(sorted({outage["function"] for outage in outages}))
         reason = " ".join(first["reason"].split()).rstrip(".")
-        yield Incident(
-            kind="outage",
-            subject="service",
-            name=services[0],
-            sentence=f"An outage holds up {_join_names('service', services)}",
-            effect=f"It began {format_duration(first['duration_s'])} ago, in {functions}: {reason}."
-            f" {_describe_backlog(own_links, queues)}The work continues when the outage ends.",
-            groups=_collect_groups(own_links),
-        )
+        effect += f"It began {format_duration(first['duration_s'])} ago, in {functions}: {reason}. "
+    if outage_s_by_outbox:
+        owners = _join_names("service", sorted(outage_s_by_outbox))
+        duration = format_duration(max(outage_s_by_outbox.values()))
+        effect += f"In {owners}, the outbox has not been able to use its database for {duration}; the log says why. "
+    services = sorted({*(link["service"] for link in links), *outage_s_by_outbox})
+    return Incident(
+        kind="outage",
+        subject="service",
+        name=services[0],
+        sentence=f"An outage holds up {_join_names('service', services)}",
+        effect=f"{effect}{_describe_backlog(links, queues)}The work continues when the outage ends.",
+        groups=_collect_groups(links),
+    )
 
 
 def _describe_stopped_service(service: ServiceRow, links: Sequence[LinkRow], queues: set[str]) -> Incident:

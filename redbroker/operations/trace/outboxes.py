@@ -26,6 +26,8 @@ class WaitingOutbox(NamedTuple):
     @property
     def sentence(self) -> str:
         """What it means for a trace."""
+        if self.outbox["outage_s"]:
+            return f"The outbox of service {self.service} cannot use its database. A trace cannot find unsent events."
         return (
             f"The outbox of service {self.service} has {describe_unsent_events(self.outbox)}. A trace cannot find them."
         )
@@ -45,7 +47,7 @@ def find_waiting_outboxes(service_map: ServiceMap) -> list[WaitingOutbox]:
         WaitingOutbox(service["name"], outbox)
         for service in service_map["services"]
         for outbox in service["outboxes"]
-        if outbox["failed"] or outbox["oldest_s"] >= OUTBOX_STUCK_S
+        if outbox["outage_s"] or outbox["failed"] or outbox["oldest_s"] >= OUTBOX_STUCK_S
     ]
 
 

@@ -36,7 +36,12 @@ def test_the_end_of_traffic_and_a_failed_row_are_reported_at_once() -> None:
     reports = simulate(lambda now_s: 40 * min(now_s, 100), lambda now_s: OutboxState(1, int(now_s >= 210), 0.1))
     assert reports[105].rates[ORDERS] < 40
     assert reports[100 + int(RATE_WINDOW_S)].rates[ORDERS] == 0
-    assert reports[210].outbox == (1, 1, 0.1)
+    assert reports[210].outbox == OutboxState(1, 1, 0.1)
+
+
+def test_the_outage_of_an_outbox_is_reported_when_it_begins_and_ends() -> None:
+    reports = simulate(lambda _: 0, lambda now_s: OutboxState(0, 0, 0.0, outage_s=now_s if 10 <= now_s < 20 else 0))
+    assert list(reports)[:4] == [5, 10, 20, 35]
 
 
 def test_a_counter_that_begins_again_does_not_change_the_rate() -> None:

@@ -15,6 +15,7 @@ import sqlalchemy as sa
 
 from redbroker import Connection, Producer, RedBroker, Retry, outbox_tables
 from redbroker.admin.reports.service_health import assess_link, assess_outbox, find_worst
+from redbroker.app.hosting import service_counters
 from redbroker.engine.groups import service_reporter
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.keys import GroupKeys
@@ -38,7 +39,7 @@ def link(service: str, group: str, topic: str = "orders", **changes: Any) -> Any
 
 
 def outbox(**changes: Any) -> Any:
-    row: Any = {"waiting": 3, "failed": 0, "oldest_s": 400.0, "has_relay": True} | changes
+    row: Any = {"waiting": 3, "failed": 0, "oldest_s": 400.0, "outage_s": None, "has_relay": True} | changes
     return row | {"health": assess_outbox(row)}
 
 
@@ -88,6 +89,18 @@ def test_one_outage_is_one_incident_in_all_services_that_it_holds_up() -> None:
     assert headlines(*links, shop=outbox()) == ["An outage holds up services billing and shop"]
     other = link("search", "search", outage=OUTAGE | {"reason": "TimeoutError"})
     assert len(headlines(*links, other)) == 2
+
+
+def test_outboxes_without_their_database_join_the_outage_of_handlers() -> None:
+    down = outbox(outage_s=30.0)
+    billing = link("billing", "billing", outage=OUTAGE)
+    search = link("search", "search", outage=OUTAGE | {"reason": "TimeoutError", "duration_s": 900.0})
+    assert headlines(shop=down, web=down) == ["An outage holds up services shop and web"]
+    assert headlines(billing, billing=down) == ["An outage holds up service billing"]
+    assert headlines(search, billing, web=down) == [
+        "An outage holds up services billing and web",
+        "An outage holds up service search",
+    ]
 
 
 def test_causes_come_before_a_group_that_is_only_slow() -> None:
@@ -205,4 +218,28 @@ async def test_an_outbox_with_a_failed_event_is_named_also_by_a_trace(site: Site
         assert trace.code == 0
         assert note in trace.out
         assert note in await asyncio.to_thread(site.text, "/trace?value=order-1")
+    database.dispose()
+
+
+async def test_an_outbox_without_its_database_is_an_outage(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service_counters, "OUTAGE_S", 0.3)
+    database = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
+    tables = sa.MetaData()
+    outbox_tables(tables)
+    tables.create_all(database)
+    app = RedBroker(site.storage, service_name="shop")
+    app.outbox(database)
+    async with app:
+        await asyncio.to_thread(wait_until, lambda: "outbox: empty" in site.text("/services"))
+        tables.drop_all(database)
+        await asyncio.to_thread(expect, site, "An outage holds up service shop")
+        page = await asyncio.to_thread(site.text, "/services?service=shop")
+        assert "outbox: no database" in page
+        assert "redbroker_outbox outage – – –" in page
+        listing = await asyncio.to_thread(own_process, "services", "--storage", site.storage)
+        assert "outbox  outage for" in listing.out
+        tables.create_all(database)
+        await asyncio.to_thread(wait_until, lambda: "outbox: empty" in site.text("/services"))
     database.dispose()
