@@ -46,7 +46,7 @@ class LivingMember(NamedTuple):
 class GroupFacts(NamedTuple):
     """A group or a queue.
 
-    lags            by topic, without the topics whose work has moved to another group. In a queue, the jobs that wait
+    lags            by topic, without the topics whose work has moved to another group
     last_services   the service that has last joined for each topic, as far as the group has stored it
     internal        the topics that only this stream application uses
     """
@@ -212,14 +212,14 @@ async def _load_silent_members(engine: Engine, group: str, now_ms: int) -> set[b
 
 
 def _sum_up_lags(name: str, group_lag: GroupLag) -> dict[str, LagRow]:
-    """Return the lag in each topic. In a queue, jobs that run or wait for their retry do not count."""
+    """Return the lag in each topic. In a queue, jobs that run or wait for their retry count, but are not late."""
     partitions = {}
     for partition, lag in group_lag.partitions.items():
         if not isinstance(lag, KafkaError):
             if lag.renamed_to:
                 continue
             if lag.backlog is not None:
-                lag = lag._replace(records=lag.backlog.waiting, seconds=max(0.0, lag.backlog.waiting_s))
+                lag = lag._replace(seconds=max(0.0, lag.backlog.waiting_s))
         partitions[partition] = lag
     rows = build_lag_rows(name, group_lag._replace(partitions=partitions))
     return {row["topic"]: row for row in rows if row["topic"] is not None}

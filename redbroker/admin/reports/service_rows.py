@@ -24,7 +24,7 @@ class LinkRow(TypedDict):
     members: int | None
     """The living members of this service that read the topic."""
     lag: int | None
-    """Of the whole group. In a queue, the jobs that wait."""
+    """Of the whole group, as in `redbroker lag`. In a queue, it includes the jobs that run or wait for a retry."""
     lag_s: float | None
     """How long the oldest of them has waited. With members, retries do not count."""
     is_paused: bool

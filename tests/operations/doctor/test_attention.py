@@ -26,6 +26,7 @@ from tests.admin.reports.test_dead_letters import bury
 from tests.support.command import command, own_process
 from tests.support.console import Site, allow, as_alice, running_console
 from tests.support.servers import Server, wait_until
+from tests.support.waiting import until
 
 OUTAGE = {"function": "book", "since_ms": 1, "duration_s": 38.0, "reason": "OSError: db:5432", "members": ["m"]}
 WAITING = {"lag": 12, "lag_s": 400.0}
@@ -156,6 +157,24 @@ def test_a_killed_process_counts_as_stopped_when_its_session_has_ended(site: Sit
         "ZADD", GroupKeys("rb", "mails").beats, 1, "m"
     )  # its session has ended long ago, so it gets a new one
     expect(site, "Queue mails has no processes")
+
+
+async def test_the_backlog_of_a_stopped_service_includes_jobs_that_wait_for_a_retry(site: Site) -> None:
+    app = RedBroker(site.storage, service_name="mailer")
+    attempts = []
+
+    @app.queue("mails").function(retry=Retry(attempts=3, backoff_s=50))
+    async def send_mail() -> None:
+        attempts.append(1)
+        raise ValueError("no")
+
+    async with app:
+        await send_mail.send()
+        await until(lambda: attempts)
+    async with Connection(site.storage) as connection:
+        await send_old_record(connection, "mails")
+    await asyncio.to_thread(expect, site, "Service mailer has stopped")
+    assert "2 jobs of mails wait" in await asyncio.to_thread(site.text, "/")
 
 
 async def test_a_service_that_waits_for_an_outage_and_then_stops(site: Site) -> None:
