@@ -72,6 +72,8 @@ class ListPart(NamedTuple):
     """The messages that this request and the earlier ones have found."""
     seconds: float
     """How long this request and the earlier ones took."""
+    lacks_schemas: bool
+    """Whether they have met values that cannot be searched without a schema registry."""
 
 
 async def show_messages(request: Request) -> Response:
@@ -151,7 +153,8 @@ async def _read_part(console: Console, topic: Topic, query: Query) -> ListPart:
     reached_positions = ends if query.live else scanned.positions
     # A partition that could not be read keeps its offset from the URL, or else gets `UNKNOWN_OFFSET`.
     next_positions = dict.fromkeys(partitions, UNKNOWN_OFFSET) | url_positions | reached_positions
-    next_query = replace(query, next_offsets=tuple(next_positions.values()))
+    lacks_schemas = query.lacks_schemas or scanned.lacks_schemas
+    next_query = replace(query, next_offsets=tuple(next_positions.values()), lacks_schemas=lacks_schemas)
     if not query.live:
         next_query = replace(next_query, read_count=read_count, match_count=match_count, elapsed_ms=elapsed_ms)
     is_page_full = scanned.matches and match_count % ROWS == 0
@@ -174,6 +177,7 @@ async def _read_part(console: Console, topic: Topic, query: Query) -> ListPart:
         faults=faults + scanned.faults,
         read_count=read_count,
         match_count=match_count,
+        lacks_schemas=lacks_schemas,
         seconds=elapsed_ms / 1_000,
     )
 

@@ -15,6 +15,7 @@ import orjson
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.base.value_limits import check_json
 from redbroker.console.search.matching import CHARS_MAX, EVERYTHING, Pattern, build_pattern
+from redbroker.wire.schema_ids import prepend_header_id, read_id_prefix
 
 if TYPE_CHECKING:
     from redbroker.console.context import Console
@@ -113,8 +114,17 @@ def build_field_pattern(console: Console, field: str, search_term: str, *, ignor
     last_name = next((name for name in reversed(path.names) if not name.isdecimal()), "")
     quoted_name = orjson.dumps(last_name)
     return Pattern(
-        find, matches, locate=lambda data: data.find(quoted_name), prepare=prepare if schemas.is_on else None
+        find,
+        matches,
+        locate=lambda data: data.find(quoted_name),
+        prepare=prepare if schemas.is_on else None,
+        lacks_schema=None if schemas.is_on else _has_schema_id,
     )
+
+
+def _has_schema_id(record: Record) -> bool:
+    value = prepend_header_id(bytes(record.value or b""), record.headers, "value")
+    return bool(value and read_id_prefix(value))
 
 
 def _parse_value(data: bytes, expected: Any) -> Any:

@@ -52,6 +52,8 @@ class Pattern:
     """Returns where a key or value matches, or -1."""
     prepare: Callable[[list[Record]], Awaitable[None]] | None = None
     """Loads what `matches` needs for these records. Raises KafkaError if it cannot."""
+    lacks_schema: Callable[[Record], bool] | None = None
+    """Returns whether a record cannot be searched, because it has a schema and there is no registry."""
 
 
 EVERYTHING = Pattern(find=lambda data, start: start if start < len(data) else -1, matches=lambda record: True)

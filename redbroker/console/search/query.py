@@ -49,6 +49,8 @@ class Query:
     """How many messages they have found."""
     elapsed_ms: int = 0
     """How long they took."""
+    lacks_schemas: bool = False
+    """Whether they have met values that cannot be searched without a schema registry."""
     field: str = ""
     """The field of JSON values that must equal `q`, if `by` is `field`."""
     until: str = ""
@@ -88,6 +90,7 @@ class Query:
                 read_count=_parse_number(params.get("read") or "0"),
                 match_count=_parse_number(params.get("found") or "0"),
                 elapsed_ms=_parse_number(params.get("ms") or "0"),
+                lacks_schemas=bool(params.get("skipped")),
                 field=params.get("field", "") if by == "field" else "",
                 until=until,
                 columns=columns,
@@ -131,6 +134,7 @@ class Query:
             "read": str(query.read_count or ""),
             "found": str(query.match_count or ""),
             "ms": str(query.elapsed_ms or ""),
+            "skipped": "1" if query.lacks_schemas and query.next_offsets else "",
             "column": query.columns.parameters,
         }
         non_empty = {name: value for name, value in parameters.items() if value}

@@ -74,6 +74,8 @@ class Page:
     """How many offsets are left for later pages."""
     aborted_count: int
     """Records of aborted transactions."""
+    lacks_schemas: bool
+    """Whether it has met values that cannot be searched without a schema registry."""
     faults: list[str]
     """Sentences about batches and partitions that cannot be read."""
 
@@ -144,6 +146,8 @@ class Scan:
         self._sign = -1 if backwards else 1
         """Timestamps are multiplied by this, so that smaller ones come first in both directions."""
         self._aborted_count = 0
+        self._lacks_schemas = False
+        self._sampled_offsets: dict[int, range] = {}  # by partition
         self._faults: list[str] = []
         self.nbytes = 0
         self._held_bytes = 0
@@ -191,6 +195,7 @@ class Scan:
             read_count=unread_before - unread_count,
             unread_count=unread_count,
             aborted_count=self._aborted_count,
+            lacks_schemas=self._lacks_schemas,
             faults=self._faults,
         )
 
@@ -309,9 +314,15 @@ class Scan:
             try:
                 if self._pattern.matches(record):
                     matches.append(record)
+                else:
+                    self._note_schema(record)
             except MemoryError:
                 self._faults.append(f"Message {cursor.partition}:{record.offset} is too large to be searched.")
         return matches
+
+    def _note_schema(self, record: Record) -> None:
+        if self._pattern.lacks_schema and self._pattern.lacks_schema(record):
+            self._lacks_schemas = True
 
     def _get_edge_ms(self, stored: StoredBatch, previous_edge_ms: float) -> float:
         """Return the timestamp that a cursor has reached after this batch: that of its far end in the scan's direction.
@@ -396,6 +407,10 @@ class Scan:
                     self._aborted_count += header.count
                 return
             payload = Payload.decompress(stored, self._engine.settings.frame_bytes_max, RECORDS_MAX)
+            # One record of each window stands for those that `find` passes over. Decoding all would be slow.
+            if self._pattern.lacks_schema and header.count and offsets != self._sampled_offsets.get(partition):
+                self._sampled_offsets[partition] = offsets
+                self._note_schema(payload.decode_at(0))
             if self._pattern.find(payload.data, 0) < 0:
                 return
             count = len(payload.starts) - 1  # `starts` has the position of each record, and then the end of the last

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from confluent_kafka.schema_registry import Schema
 
-from redbroker import Avro, JsonSchema, Protobuf, RedBroker
+from redbroker import Avro, Connection, JsonSchema, Producer, Protobuf, RedBroker
 from redbroker.console import context
 from redbroker.console.pages import messages
 from redbroker.operations.records import schema_values
@@ -166,6 +166,25 @@ def test_pages_do_not_wait_for_a_registry_that_hangs(
         assert "Partition 0 cannot be searched: The schema registry" in search
         assert "Nothing found" not in search
     assert registry.failed <= 1
+
+
+@pytest.mark.usefixtures("stored")
+def test_a_search_asks_for_a_registry_only_if_it_has_skipped_values(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("REDBROKER_SCHEMA_REGISTRY_URL")
+
+    async def send_json(connection: Connection) -> None:
+        async with Producer(connection) as producer:
+            await producer.send("t0", b'{"data": {"id": 1}}')
+
+    with running_console(valkey.url) as site:
+        site.run(send_json)
+        for term in ("1", "absent"):
+            for topic, has_schemas in {"orders": True, "t0": False}.items():
+                page = site.text(f"/topics/{topic}?by=field&field=id&q={term}")
+                assert "Nothing found" in page
+                assert ("schema_registry_url" in page) == has_schemas
 
 
 def records(*values: bytes) -> list[Any]:
