@@ -37,6 +37,7 @@ def list_parts(seed: int) -> dict[str, str]:
         **fault_runs,
         # In so short a time, drawn faults could lose no record. These tests plan their losses.
         "lossy": "make long ARGS=tests/system/test_faults_lossy.py",
+        "incidents": "make long ARGS=tests/system/test_incidents.py",
         "clients": f"make clients SAMPLE={seed} ARGS=\"-m 'matrix and not long'\"",
         "through": f"make through SAMPLE={seed}",
         "combinations": f"make long SAMPLE={seed} ARGS=\"-m 'long and not matrix' {' '.join(COMBINATIONS)}\"",

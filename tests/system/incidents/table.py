@@ -1,0 +1,176 @@
+"""The incidents, and what a person needs to see in each."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from tests.system.incidents import shop
+from tests.system.incidents.stage import Stage
+
+WATCHED_S = 330
+"""How long an incident really lasts. A handler counts as stuck after 300 s."""
+REPLAYED_S = 25 * 60
+WAITS = ("Longest wait of a record", "Longest stall or outage", "Oldest event in an outbox")
+"""The large numbers that any incident may turn red. All others name a cause, so they must not blame a wrong one."""
+FAILED_SERVICE = ("Unhealthy", "Service processes down")
+"""The handler of mails has no retries. If it cannot send for two minutes, its service really fails."""
+
+
+class Shown(NamedTuple):
+    """A large number: its colour, and the range of its value."""
+
+    colour: str
+    lowest: float
+    highest: float
+
+
+def exactly(value: float, colour: str) -> Shown:
+    return Shown(colour, value, value)
+
+
+RED_FOR_MINUTES = Shown("red", 300, WATCHED_S + 60)
+
+
+@dataclass(frozen=True)
+class Incident:
+    """A row of the table. Times count from the moment when `cause` returns."""
+
+    name: str
+    cause: Callable[[Stage], None]
+    alert: str | None
+    """The only notification."""
+    alert_within_s: int
+    headline: str
+    """A pattern for the console's headline."""
+    headline_within_s: int
+    numbers: Mapping[str, Shown]
+    """What the large numbers with these titles show at the end, on each dashboard that has them."""
+    never_green: tuple[str, ...] = ()
+    """The large numbers whose source is down."""
+    consequences: tuple[str, ...] = ()
+    """The large numbers that may be red, besides `WAITS`."""
+
+
+def reject_orders(stage: Stage) -> None:
+    stage.run_command("topic", "config", "orders", "--set", "max.message.bytes=200")
+
+
+NONE = Incident(
+    "none",
+    cause=lambda _: None,
+    alert=None,
+    alert_within_s=0,
+    headline="All is well|The cluster runs, with .* from its checks",
+    headline_within_s=0,
+    numbers={
+        "Redis masters up": exactly(1, "green"),
+        "Masters that reject writes": exactly(0, "green"),
+        "Workers up": exactly(2, "text"),
+        "Workers down": exactly(0, "green"),
+        "Processes up": exactly(3, "text"),
+        "Healthy": exactly(3, "text"),
+        "Service processes down": exactly(0, "green"),
+        "New dead letters": exactly(0, "green"),
+        **dict.fromkeys(WAITS, Shown("green", 0, 60)),
+    },
+)
+REDIS_DOWN = Incident(
+    "redis-down",
+    cause=lambda stage: stage.redis.kill(),
+    alert="RedisDown",
+    alert_within_s=60,
+    headline="Redis at .* does not reply",
+    headline_within_s=30,
+    numbers={"Redis masters up": exactly(0, "red"), "Workers up": exactly(2, "text")},
+    never_green=("Masters that reject writes", "Fullest Redis master", "Longest wait of a record"),
+    consequences=FAILED_SERVICE,
+)
+INCIDENTS = [
+    NONE,
+    REDIS_DOWN,
+    Incident(
+        "redis-full",
+        cause=Stage.fill_redis,
+        alert="RedisRejectsWrites",
+        alert_within_s=60,
+        headline="Redis at .* is full",
+        headline_within_s=30,
+        numbers={
+            "Masters that reject writes": exactly(1, "red"),
+            "Fullest Redis master": Shown("red", 0.9, 1.1),
+            "Redis masters up": exactly(1, "green"),
+        },
+        consequences=FAILED_SERVICE,
+    ),
+    Incident(
+        "worker-down",
+        cause=lambda stage: stage.kill("worker-1"),
+        alert="WorkerDown",
+        alert_within_s=120,
+        headline="Worker .* has ended",
+        headline_within_s=60,
+        numbers={
+            "Workers down": exactly(1, "red"),
+            "Workers up": exactly(1, "text"),
+            # The other worker takes over the clients and the metrics.
+            "Redis masters up": exactly(1, "green"),
+            **dict.fromkeys(WAITS, Shown("green", 0, 60)),
+        },
+    ),
+    Incident(
+        "service-down",
+        cause=lambda stage: stage.kill("billing"),
+        alert="AppDown",
+        alert_within_s=120,
+        headline="Service billing has stopped",
+        headline_within_s=120,
+        numbers={
+            "Service processes down": exactly(1, "red"),
+            "Processes up": exactly(2, "text"),
+            "Healthy": exactly(2, "text"),
+            "Longest wait of a record": RED_FOR_MINUTES,
+        },
+    ),
+    Incident(
+        "stuck-handler",
+        cause=lambda stage: stage.switch_on(shop.PRICES_HANG),
+        alert="AppUnhealthy",
+        alert_within_s=420,
+        headline="Group billing seems stuck",
+        headline_within_s=WATCHED_S,
+        numbers={
+            "Unhealthy": exactly(1, "red"),
+            "Healthy": exactly(2, "text"),
+            "Longest wait of a record": RED_FOR_MINUTES,
+        },
+    ),
+    Incident(
+        "database-outage",
+        cause=lambda stage: stage.database.stop(),
+        alert="AppStalls",
+        alert_within_s=180,
+        headline="An outage holds up service billing",
+        headline_within_s=120,
+        numbers={"Longest stall or outage": RED_FOR_MINUTES, "New dead letters": exactly(0, "green")},
+    ),
+    Incident(
+        "dead-letters",
+        cause=lambda stage: stage.switch_on(shop.PRICES_MISSING),
+        alert="AppBuriesRecords",
+        alert_within_s=120,
+        headline="Open dead letters in billing.dlq",
+        headline_within_s=60,
+        numbers={"New dead letters": Shown("red", 50, shop.ORDERS_PER_S * WATCHED_S / 4)},
+    ),
+    Incident(
+        "outbox-behind",
+        cause=reject_orders,
+        alert="OutboxBehind",
+        alert_within_s=420,
+        headline="The outbox of service orders (is behind|has failed events)",
+        headline_within_s=120,
+        numbers={"Oldest event in an outbox": RED_FOR_MINUTES},
+    ),
+]
