@@ -120,7 +120,7 @@ def describe_outbox(outbox: OutboxRow) -> str:
     if outbox["outage_s"]:
         return f"outage for {format_duration(outbox['outage_s'])} (it cannot use its database)"
     if not outbox["waiting"]:
-        return "empty"
+        return "empty" if outbox["has_relay"] else "not counted"
     description = f"{outbox['waiting']:,} waiting for up to {format_duration(outbox['oldest_s'])}"
     if outbox["failed"]:
         description += f"; {outbox['failed']:,} failed"

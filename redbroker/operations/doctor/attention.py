@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.dead_letters import load_open_dead_letters
 from redbroker.admin.reports.service_facts import load_service_facts
-from redbroker.admin.reports.services import build_service_map
+from redbroker.admin.reports.services import PROBE_WAIT_S, build_service_map
 from redbroker.base.errors import KafkaError
 from redbroker.base.units import format_count
 from redbroker.operations.dead_letters.letters import generalize_cause
@@ -61,6 +61,8 @@ async def load_incidents(engine: Engine) -> list[Incident]:
     """Return the incidents of the whole cluster. If something cannot be read, the last one is `UNREADABLE`."""
     request = ReportRequest()
     try:
+        if await engine.storage.rejections(PROBE_WAIT_S):
+            return []  # no process can report that it runs, so all services would seem to have stopped
         facts = await load_service_facts(engine)
         dead_letters = await load_open_dead_letters(engine, request)
     except KafkaError:

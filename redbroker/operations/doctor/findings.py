@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.health.rejections import REJECTS_ALL
 from redbroker.engine.redis.checks import Finding
 from redbroker.engine.redis.exposure import check_exposure
 from redbroker.engine.redis.inspection import check_memory, check_quorum, inspect
@@ -89,9 +88,7 @@ async def examine(
             findings += tier_findings
             findings = await _check_losses(facts, engine) + findings
             if finds_incidents:
-                # Without writes, no process can report that it runs, so all services would seem to have stopped.
-                rejects_writes = any(finding.loses == REJECTS_ALL for finding in findings)
-                facts["attention"] = [] if rejects_writes else await load_incidents(engine)
+                facts["attention"] = await load_incidents(engine)
     except KafkaError as failure:
         facts["masters"], findings = await _check_servers_only(settings)
         sentence, _, fix = failure.message.partition("; fix: ")

@@ -151,6 +151,7 @@ def test_each_problem_is_a_sentence_and_a_row_without_scripts(site: Site, show: 
     cart["health"] = "lags"
     cart["outboxes"] = [
         {"name": "box", "waiting": 120, "failed": 2, "oldest_s": 400, "has_relay": True, "seen_ms": 0, "health": "lags"}
+        | {"outage_s": None}
     ]
     report["topics"][0]["open_dead_letters"] = 4
     show(report)

@@ -18,6 +18,7 @@ from redbroker.admin.reports.service_health import assess_link, assess_outbox, f
 from redbroker.app.hosting import service_counters
 from redbroker.engine.groups import service_reporter
 from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.groups.service_reports import OutboxState, ServiceReport, store_report
 from redbroker.engine.keys import GroupKeys
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.operations.doctor.attention import find_service_incidents
@@ -240,6 +241,21 @@ async def test_an_outbox_with_a_failed_event_is_named_also_by_a_trace(site: Site
     database.dispose()
 
 
+def test_no_service_is_blamed_while_redis_is_full() -> None:
+    async def leave_work(connection: Connection) -> None:
+        report = ServiceReport("shop", "sdk", "pod:1", {}, OutboxState(3, 0, 600.0), has_stopped=True)
+        await store_report(connection.engine.activity, "id", report)
+
+    with Server() as server, running_console(server.url) as site:
+        site.run(leave_work)
+        expect(site, "Service shop has stopped")
+        server.command("CONFIG", "SET", "maxmemory", 1_000)
+        wait_until(lambda: "has stopped" not in site.text("/"))
+        assert "Redis rejects writes" in site.get("/services").text
+        assert "Redis rejects writes" in own_process("services", "--storage", site.storage).err
+        assert not own_process("doctor", "--storage", site.storage, "--format", "json").json["attention"]
+
+
 async def test_an_outbox_without_its_database_is_an_outage(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -261,4 +277,5 @@ async def test_an_outbox_without_its_database_is_an_outage(
         assert "outbox  outage for" in listing.out
         tables.create_all(database)
         await asyncio.to_thread(wait_until, lambda: "outbox: empty" in site.text("/services"))
+    await asyncio.to_thread(wait_until, lambda: "outbox: not counted" in site.text("/services"))
     database.dispose()
