@@ -271,11 +271,11 @@ async def test_an_outbox_without_its_database_is_an_outage(
         tables.drop_all(database)
         await asyncio.to_thread(expect, site, "An outage holds up service shop")
         page = await asyncio.to_thread(site.text, "/services?service=shop")
-        assert "outbox: no database" in page
+        assert "outbox: outage" in page
         assert "redbroker_outbox outage – – –" in page
         listing = await asyncio.to_thread(own_process, "services", "--storage", site.storage)
         assert "outbox  outage for" in listing.out
         tables.create_all(database)
         await asyncio.to_thread(wait_until, lambda: "outbox: empty" in site.text("/services"))
-    await asyncio.to_thread(wait_until, lambda: "outbox: not counted" in site.text("/services"))
+    await asyncio.to_thread(wait_until, lambda: "outbox: unknown" in site.text("/services"))
     database.dispose()
