@@ -26,7 +26,6 @@ log = logging.getLogger(__name__)
 CLIENTS_MAX = 1_000
 USER_CLIENTS_MAX = 200
 """Further clients of a user are not on the map."""
-OFFSETS_MAX = 100_000
 UNNAMED = "kafka-client"
 """The name of a producer without a login, and with the client id of its library."""
 
@@ -49,7 +48,7 @@ class ClientTraffic:
         self._id = secrets.token_hex(12)
         self._clients: dict[tuple[str, str], Client] = {}  # by principal and name
         self._client_counts = Counter[str]()  # by principal
-        self._offsets: dict[tuple[str, str, int], int] = {}  # the last commit, by group, topic and partition
+        self._offsets: dict[Flow, dict[int, int]] = {}  # the last commit of each partition
 
     def begin_writing(self, connection: ConnectionState, principal: str, client_id: str | None) -> dict[str, int]:
         """Set and return `connection.written`, to which each Produce request adds its records by topic."""
@@ -65,15 +64,13 @@ class ClientTraffic:
         client = self._join_client(connection, principal, name_kafka_client(client_id, fallback=group))
         if client is None:
             return
-        if len(self._offsets) >= OFFSETS_MAX:
-            self._offsets.clear()
         for commit in commits:
-            partition = (group, commit.topic, commit.partition)
-            advance = max(0, commit.offset - self._offsets.get(partition, commit.offset))
-            self._offsets[partition] = commit.offset
             flow = Flow(commit.topic, group)
-            if flow in client.committed or len(client.committed) < FLOWS_MAX:
-                client.committed[flow] += advance
+            if flow not in client.committed and len(client.committed) >= FLOWS_MAX:
+                continue
+            offsets = self._offsets.setdefault(flow, {})
+            client.committed[flow] += max(0, commit.offset - offsets.get(commit.partition, commit.offset))
+            offsets[commit.partition] = commit.offset
 
     def _join_client(self, connection: ConnectionState, principal: str, name: str) -> Client | None:
         """Return the client with this name, to which the connection now belongs. None if it is not counted."""
@@ -93,14 +90,22 @@ class ClientTraffic:
         """Report until cancelled. Without Kafka clients, this sends nothing."""
         while True:
             await asyncio.sleep(service_reporter.LOOK_S)
-            for (principal, name), client in list(self._clients.items()):
-                await self._report(principal, name, client)
+            await self._report_all()
+
+    async def _report_all(self) -> None:
+        """Report each client, and forget the offsets that no client commits any more."""
+        for (principal, name), client in list(self._clients.items()):
+            await self._report(principal, name, client)
+        flows = {flow for client in self._clients.values() for flow in client.committed}
+        self._offsets = {flow: offsets for flow, offsets in self._offsets.items() if flow in flows}
 
     async def _report(self, principal: str, name: str, client: Client) -> None:
         """Report a client if that is due. Forget it when it has neither a connection nor recent records."""
         client.connections = {connection for connection in client.connections if not connection.is_lost}
         for topic in [topic for topic in client.written if self._engine.topics.get(topic) is None]:
             del client.written[topic]
+        for flow in [flow for flow in client.committed if self._engine.topics.get(flow.topic) is None]:
+            del client.committed[flow]
         records = {Flow(topic): count for topic, count in client.written.items()} | client.committed
         now_s = asyncio.get_running_loop().time()
         report = client.schedule.measure(Counters(name, "kafka", process="", records=records), now_s)
