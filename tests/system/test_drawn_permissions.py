@@ -64,6 +64,8 @@ def find_faults(scene: Scene, action: Action, grants: Grants, acls: list[AclBind
     for change, effect in effects.items():
         if not any(way <= grants for way in effect.ways):
             faults.append(f"{effect.meaning}, which needs one of {[sorted(way) for way in effect.ways]}: {change}")
+        elif effect.owner is None:
+            continue
         elif get_queue(effect.owner) not in (action.queue, *action.other_owners):
             faults.append(f"{effect.meaning} outside of its queue: {change}")
         elif action.is_whole and not outcome.has_succeeded:

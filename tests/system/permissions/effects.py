@@ -26,7 +26,8 @@ class Effect(NamedTuple):
     """What a change means, and the topic or group to which it belongs. It needs all permissions of one of `ways`."""
 
     meaning: str
-    owner: str
+    owner: str | None
+    """None for what a process says about itself, also if its work fails."""
     ways: list[Grants]
 
 
@@ -69,6 +70,8 @@ def _classify_in_cluster(change: Change, part: str, before: Contents) -> Effect 
         return Effect("configures a topic", name, [on_topics("alter_configs", name)])
     if part in ("groups", "group_creators"):
         return _classify_in_group(change, name, "state", before)
+    if re.fullmatch(r"activity_(processes|services)(_times)?", part):
+        return _classify_service_report(change, part)
     if part == "renames" and change.new is not None:
         new_name = orjson.loads(change.new)["to"]
         return Effect("stores a rename", name, [on_group("read", name) | on_group("read", new_name)])
@@ -79,6 +82,18 @@ def _classify_in_cluster(change: Change, part: str, before: Contents) -> Effect 
             ways.append(on_group("delete", group))
         return Effect("configures a group", group, ways)
     return None
+
+
+def _classify_service_report(change: Change, part: str) -> Effect:
+    """A process can only report the topics and groups that it may use."""
+    needed: Grants = frozenset()
+    if change.entry != EXPIRY and change.new is not None and not part.endswith("_times"):
+        report = orjson.loads(change.new[change.new.index(b"{") :])
+        for topic, _ in report["writes"]:
+            needed |= on_topics("write", topic)
+        for topic, _, group, _ in report["reads"]:
+            needed |= on_topics("read", topic) | on_group("read", group)
+    return Effect("reports for the map of services", None, [needed])
 
 
 def _classify_in_group(change: Change, group: str, part: str, before: Contents) -> Effect | None:
