@@ -37,8 +37,8 @@ def assess_link(link: LinkRow) -> Health:
 
 def assess_outbox(outbox: OutboxRow) -> Health:
     """Return how an outbox is: it is behind if a row has failed, or has waited for `OUTBOX_BEHIND_S`."""
-    if outbox["outage_s"]:
-        return "outage"
+    if outbox["outage_s"]:  # a service that has ended in an outage may be unable to start
+        return "outage" if outbox["has_relay"] else "stopped"
     is_behind = outbox["failed"] > 0 or outbox["oldest_s"] >= OUTBOX_BEHIND_S
     if not is_behind:
         return "fine"

@@ -45,7 +45,7 @@ class OutboxRow(TypedDict):
     oldest_s: float
     """The age that the oldest row has now."""
     outage_s: float | None
-    """For how long its relay cannot use the database. The counts are then from before that."""
+    """For how long no relay could use the database. The counts are then from before that."""
     has_relay: bool
     """Whether a process with this outbox runs. Otherwise more rows may wait by now."""
     seen_ms: int

@@ -79,7 +79,7 @@ def _build_service_rows(facts: ServiceFacts, links: Sequence[LinkRow]) -> list[S
         own_links = links_by_service[name]
         row = _build_service_row(facts, name, reports_by_service[name], own_links)
         has_work = any(link["lag"] or link["open_dead_letters"] or link["error"] for link in own_links)
-        has_work = has_work or any(outbox["waiting"] for outbox in row["outboxes"])
+        has_work = has_work or any(outbox["waiting"] or outbox["outage_s"] for outbox in row["outboxes"])
         if row["state"] == "running" or name in recent_names or has_work:
             rows.append(row)
     return rows
@@ -134,7 +134,7 @@ def _build_outbox_rows(facts: ServiceFacts, reports: Sequence[SeenReport]) -> li
             "waiting": outbox.waiting,
             "failed": outbox.failed,
             "oldest_s": round(outbox.oldest_s, 1),
-            "outage_s": round(outbox.outage_s + report_age_s, 1) if outbox.outage_s and has_relay else None,
+            "outage_s": round(outbox.outage_s + report_age_s, 1) if outbox.outage_s else None,
             "has_relay": has_relay,
             "seen_ms": seen.time_ms,
             "health": "fine",

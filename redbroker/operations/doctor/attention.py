@@ -141,7 +141,7 @@ def _find_outages(services: Sequence[ServiceRow], links: Sequence[LinkRow], queu
         service["name"]: outbox["outage_s"]
         for service in services
         for outbox in service["outboxes"]
-        if outbox["outage_s"]
+        if outbox["outage_s"] and outbox["has_relay"]
     }
     outages = list(links_by_cause.values())
     if outage_s_by_outbox:
@@ -192,7 +192,9 @@ def _describe_stopped_service(service: ServiceRow, links: Sequence[LinkRow], que
     own_links = [link for link in links if link["service"] == name and not link["is_paused"]]
     effect = _describe_backlog(own_links, queues)
     for outbox in service["outboxes"]:
-        if outbox["waiting"]:
+        if outbox["outage_s"]:
+            effect += "Before that, its outbox could not use its database. "
+        elif outbox["waiting"]:
             effect += f"Its outbox has {describe_unsent_events(outbox)}. "
     return Incident(
         kind="stopped",

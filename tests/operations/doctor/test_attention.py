@@ -278,4 +278,11 @@ async def test_an_outbox_without_its_database_is_an_outage(
         tables.create_all(database)
         await asyncio.to_thread(wait_until, lambda: "outbox: empty" in site.text("/services"))
     await asyncio.to_thread(wait_until, lambda: "outbox: unknown" in site.text("/services"))
+
+    async with app:  # the alarm must not end with the service
+        await asyncio.to_thread(wait_until, lambda: "outbox: empty" in site.text("/services"))
+        tables.drop_all(database)
+        await asyncio.to_thread(expect, site, "An outage holds up service shop")
+    await asyncio.to_thread(expect, site, "Service shop has stopped")
+    assert "stopped while its outbox could not use its database" in await asyncio.to_thread(site.text, "/services")
     database.dispose()
