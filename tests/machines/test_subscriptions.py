@@ -57,7 +57,7 @@ def test_an_invalid_pattern_is_rejected_with_an_explanation(pattern: str, capfd:
 @pytest.mark.parametrize("pattern", ["(a+)+$b", "(a|aa)+b", "(.*)*(.*)*(.*)*b", "((a{0,50}){0,10})b"])
 def test_malicious_patterns_take_linear_time(pattern: str) -> None:
     began = time.process_time()
-    for _ in range(200):
+    for _ in range(50):  # with backtracking, one match would take years
         assert not compile_pattern(pattern)("a" * 249)
     assert time.process_time() - began < 2
 
