@@ -18,6 +18,7 @@ from tests.support.errors import raises_code
 from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, on_masters, opened
+from tests.support.waiting import until
 
 NAMES = [f"c{i}" for i in range(30)]
 
@@ -166,8 +167,12 @@ async def test_writes_stay_in_order_while_slots_move_key_by_key(cluster: Cluster
         async with Load(storage, NAMES[::2]) as load, Load(storage, NAMES[1::2], replicas=1) as acked:
             for name in NAMES[:moved_slots]:
                 slot = slot_of(name)
-                for _ in cluster.migrate_key_by_key(slot, other_master(cluster, slot)):
+                source = cluster.master_of(slot)
+                for step in cluster.migrate_key_by_key(slot, other_master(cluster, slot)):
                     await asyncio.sleep(0.05)
+                    if step == "moved" and not source.command("CLUSTER", "COUNTKEYSINSLOT", slot):
+                        # On a busy machine, the writer may not have had its turn yet.
+                        await until(lambda node=source: node.info("errorstat_ASK"))
                 await load.goes_on()
                 await acked.goes_on()
         await load.check()
