@@ -46,11 +46,12 @@ async def engine(valkey: Server) -> AsyncIterator[Engine]:
         yield engine
 
 
-async def wait_for_map(engine: Engine, is_expected: Callable[[Any], object], timeout_s: float = 30) -> Any:
+async def wait_for_map(engine: Engine, is_expected: Callable[[Any], object], timeout_s: float = 50) -> Any:
     """Return the first map that is as expected. After a timeout, the error has the last one."""
     maps = []
 
     async def load_and_check() -> object:
+        await asyncio.sleep(0.25)  # the services share this event loop, and must keep their rates
         maps.append(await load_service_map(engine, ReportRequest()))
         return is_expected(maps[-1])
 
