@@ -61,8 +61,9 @@ def test_the_table_of_dependencies_equals_the_packages() -> None:
 def test_the_libraries_of_applications_have_the_versions_that_the_tests_accept() -> None:
     rows = read_table("Django, SQLAlchemy, msgspec and other libraries of your application")
     shown = {library.strip("`"): version for library, version, _ in rows}
-    requirements = [each for each in FULL["optional-dependencies"]["test"] if each.startswith(tuple(shown))]
-    accepted = dict(map(parse_requirement, requirements))
+    test_requirements = FULL["optional-dependencies"]["test"]
+    shown_requirements = [each for each in test_requirements if each.startswith(tuple(shown))]
+    accepted = dict(map(parse_requirement, shown_requirements))
     assert {"django", "sqlalchemy", "msgspec"} <= shown.keys()
     assert shown == {name: f"{accepted[name]} or later" for name in shown}
 

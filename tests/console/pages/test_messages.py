@@ -60,7 +60,8 @@ def send(site: Site, *values: bytes) -> None:
 def orders(text: str) -> list[int]:
     """The numbers of the orders on a page."""
     without_colours = re.sub(r"</?span[^>]*>", "", text)
-    return [int(each) for each in re.findall(r"\{(?:&#34;|\")order(?:&#34;|\"): (\d+)", without_colours)]
+    numbers = re.findall(r"\{(?:&#34;|\")order(?:&#34;|\"): (\d+)", without_colours)
+    return [int(number) for number in numbers]
 
 
 def test_the_newest_messages_come_first_and_older_ones_on_the_next_pages(site: Site) -> None:
