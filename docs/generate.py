@@ -11,7 +11,7 @@ from docs.docstrings import page
 from redbroker.broker.api.__main__ import format_api_index, format_api_tables
 from redbroker.settings.config import Settings
 from redbroker.settings.kafka_configs.tables import RULES
-from redbroker.streams import changes
+from redbroker.streams.plan import changes
 
 DOCS = Path(__file__).parent
 BY_HAND = "<!-- `make docs` generates what stands above this line, and keeps what follows. -->\n"

@@ -47,14 +47,14 @@ if TYPE_CHECKING:
     from redbroker.schemas.json_schema import JsonSchema as JsonSchema
     from redbroker.schemas.protobuf import Protobuf as Protobuf
     from redbroker.settings.config import SettingsError as SettingsError
-    from redbroker.streams.operators.process import KeyContext as KeyContext
-    from redbroker.streams.stream import Stream as Stream
-    from redbroker.streams.table import Table as Table
-    from redbroker.streams.values.windowed_key import WindowedKey as WindowedKey
-    from redbroker.streams.windows import hopping as hopping
-    from redbroker.streams.windows import session as session
-    from redbroker.streams.windows import sliding as sliding
-    from redbroker.streams.windows import tumbling as tumbling
+    from redbroker.streams.declare.stream import Stream as Stream
+    from redbroker.streams.declare.table import Table as Table
+    from redbroker.streams.plan.windows import hopping as hopping
+    from redbroker.streams.plan.windows import session as session
+    from redbroker.streams.plan.windows import sliding as sliding
+    from redbroker.streams.plan.windows import tumbling as tumbling
+    from redbroker.streams.run.operators.process import KeyContext as KeyContext
+    from redbroker.streams.state.values.windowed_key import WindowedKey as WindowedKey
 
 __version__ = "0.9.0"
 
@@ -80,7 +80,7 @@ HOMES = {
     "JobStatus": "redbroker.app.jobs.sent_job",
     "JsonSchema": "redbroker.schemas.json_schema",
     "KafkaError": "redbroker.base.errors",
-    "KeyContext": "redbroker.streams.operators.process",
+    "KeyContext": "redbroker.streams.run.operators.process",
     "OffsetAndMetadata": "redbroker.client.types",
     "Producer": "redbroker.client.producer.producer",
     "Protobuf": "redbroker.schemas.protobuf",
@@ -91,18 +91,18 @@ HOMES = {
     "SentJob": "redbroker.app.jobs.sent_job",
     "SerializationError": "redbroker.client.errors",
     "SettingsError": "redbroker.settings.config",
-    "Stream": "redbroker.streams.stream",
-    "Table": "redbroker.streams.table",
+    "Stream": "redbroker.streams.declare.stream",
+    "Table": "redbroker.streams.declare.table",
     "TopicPartition": "redbroker.base.types",
     "TryAgain": "redbroker.app.jobs.job",
     "TypedTopic": "redbroker.app.declarations.typed_topic",
-    "WindowedKey": "redbroker.streams.values.windowed_key",
+    "WindowedKey": "redbroker.streams.state.values.windowed_key",
     "add_log_fields": "redbroker.app.calls.log_fields",
-    "hopping": "redbroker.streams.windows",
+    "hopping": "redbroker.streams.plan.windows",
     "outbox_tables": "redbroker.app.outbox.tables",
-    "session": "redbroker.streams.windows",
-    "sliding": "redbroker.streams.windows",
-    "tumbling": "redbroker.streams.windows",
+    "session": "redbroker.streams.plan.windows",
+    "sliding": "redbroker.streams.plan.windows",
+    "tumbling": "redbroker.streams.plan.windows",
 }
 """The module of each public name."""
 

@@ -9,7 +9,7 @@ from redbroker.admin.reports import catalog
 from redbroker.admin.reports.applications import get_application_store, load_application
 from redbroker.base.errors import value_or_raise
 from redbroker.engine.streams.stored_state import delete_state
-from redbroker.streams.description import Application, RecordId
+from redbroker.streams.state.description import Application, RecordId
 
 if TYPE_CHECKING:
     from redbroker.admin.over_redis import OverRedis

@@ -76,14 +76,30 @@ MOVED: Mapping[str, str] = {
     "engine.metadata.workers": "engine.cluster.workers",
     "client.records.reader": "operations.reader",
     "settings.config": "config",
-    "streams.outputs.delivery": "streams.delivery",
-    "streams.tasks.inputs": "streams.inputs",
-    "streams.tasks.purge": "streams.purge",
-    "streams.tasks.sizes": "streams.sizes",
-    "streams.tasks.upstream": "streams.upstream",
-    "streams.values.windowed_key": "streams.windowed_key",
+    "streams.declare.flow": "streams.flow",
+    "streams.declare.global_table": "streams.global_table",
+    "streams.declare.stream": "streams.stream",
+    "streams.declare.table": "streams.table",
+    "streams.run.tombstones": "streams.tombstones",
+    "streams.declare.topology": "streams.topology",
+    "streams.declare.windowed": "streams.windowed",
+    "streams.plan.windows": "streams.windows",
+    "streams.run.counts": "streams.counts",
+    "streams.run.functions": "streams.functions",
+    "streams.run.operators.process": "streams.operators.process",
+    "streams.run.operators.window_tombstones": "streams.operators.window_tombstones",
+    "streams.run.outputs.delivery": "streams.delivery",
+    "streams.run.tasks.inputs": "streams.inputs",
+    "streams.run.tasks.partitioners": "streams.tasks.partitioners",
+    "streams.run.tasks.purge": "streams.purge",
+    "streams.run.tasks.sizes": "streams.sizes",
+    "streams.run.tasks.upstream": "streams.upstream",
+    "streams.state.description": "streams.description",
+    "streams.state.query": "streams.query",
+    "streams.state.values.first_result": "streams.values.first_result",
+    "streams.state.values.windowed_key": "streams.windowed_key",
 }
-"""The path that a module had in 0.7.0, by its present path, if it has public names or a logger.
+"""The first released path of a module, by its present path, if it has public names or a logger.
 
 Programs import from the earlier path, and filter logs by it.
 """
@@ -95,6 +111,10 @@ GONE = (
     "client.context",
     "client.delivery",
     "client.retries",
+    "streams.operators",
+    "streams.tasks",
+    "streams.values",
+    "streams.values.windowed_key",
 )
 """Other modules and packages from which programs could import the public names."""
 

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
     from redbroker.engine import Engine
     from redbroker.engine.streams.stored_state import StoreSize
-    from redbroker.streams.description import Application, SubtopologyDescription
+    from redbroker.streams.state.description import Application, SubtopologyDescription
 
 
 class StoreSummary(TypedDict):

@@ -1,10 +1,10 @@
 """Stream processing, as in Kafka Streams, with its state in Redis.
 
-    stream.py, table.py ──► topology.py     what the app declares: a graph of operations (nodes.py)
-    layout/                                 copies, so that no task waits for itself
-    tasks/                                  one partition of it at work: inputs.py ──► operators/ ──► outputs/
-    stores/                                 its state, which any process can read (query.py)
-    values/                                 keys and values as stores and internal topics have them
+    declare/   what users declare: streams and tables, which make a graph of operations
+    run/       what runs a plan: tasks, their operators, and their outputs
+    advice/    advisers, which say why results may not be what the user expects
+    plan/      what is computed from the graph and the stored layout, before an app runs
+    state/     what Redis keeps: stores, the stream time, and the description of the app
 
 `redbroker/app/streams/runner.py` assigns the tasks to processes.
 """

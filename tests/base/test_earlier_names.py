@@ -71,15 +71,20 @@ def test_public_names_can_be_imported_from_where_they_were(module: str, name: st
     [
         ("errors", "KafkaError"),
         ("client.app.app", "RedBroker"),
+        ("streams.values.windowed_key", "WindowedKey"),
+        ("streams.operators.process", "KeyContext"),
         *in_long(
             ("types", "TopicPartition"),
             ("config", "SettingsError"),
             ("client.app.queues.job", "Job"),
             ("streams.windowed_key", "WindowedKey"),
+            ("streams.stream", "Stream"),
+            ("streams.table", "Table"),
+            ("streams.windows", "tumbling"),
         ),
     ],
 )
-def test_the_import_paths_of_0_7_0_work_as_the_first_import_of_a_program(module: str, name: str) -> None:
+def test_the_import_paths_of_releases_work_as_the_first_import_of_a_program(module: str, name: str) -> None:
     program = (
         f"import redbroker.{module}; from redbroker.{module} import *;"
         f" assert {name} is redbroker.{name} is redbroker.{module}.{name}"

@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from redbroker.base import value_limits
 from redbroker.client.serializers import make_serializer
-from redbroker.streams.values.any_value import ANY
+from redbroker.streams.state.values.any_value import ANY
 from tests.support.repetitions import quick_examples
 
 

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 
 from redbroker import Producer, RedBroker, WindowedKey
-from redbroker.streams.operators.process import KeyContext
-from redbroker.streams.shape_warnings import list_shape_warnings
-from redbroker.streams.stream import Grouped, Stream
-from redbroker.streams.table import GroupedTable, Table
-from redbroker.streams.windowed import Windowed
+from redbroker.streams.advice.shape_warnings import list_shape_warnings
+from redbroker.streams.declare.stream import Grouped, Stream
+from redbroker.streams.declare.table import GroupedTable, Table
+from redbroker.streams.declare.windowed import Windowed
+from redbroker.streams.run.operators.process import KeyContext
 from tests.clients.conftest import Cluster
 from tests.clients.test_sdk_page import run
 from tests.support.servers import Server

@@ -22,9 +22,9 @@ from redbroker.base.retry_topics import KEPT_HEADER
 from redbroker.operations.dead_letters.letters import DeadLetter, load_closed_offsets, read_dead_letters, resolve_span
 from redbroker.operations.dead_letters.resending import Selection
 from redbroker.operations.dead_letters.targets import preview_resend
-from redbroker.streams.stream import Stream
-from redbroker.streams.table import Table
-from tests.streams.tasks.test_dead_letters import resent
+from redbroker.streams.declare.stream import Stream
+from redbroker.streams.declare.table import Table
+from tests.streams.run.tasks.test_dead_letters import resent
 from tests.support.repetitions import seeds
 
 RECORDS = {"r1": "r1a r1b r1c", "r2": "r2a r2a r2b", "r3": "r3a", "r4": "r4b r4a"}

@@ -11,9 +11,9 @@ import pytest
 from redbroker import Producer, RedBroker, tumbling
 from redbroker.app.streams import runner
 from redbroker.app.testing.app_test import STEP_S
-from redbroker.streams.batch_size import Turns
-from redbroker.streams.tasks.commits import Commits
-from redbroker.streams.tasks.upstream import Upstream
+from redbroker.streams.run.batch_size import Turns
+from redbroker.streams.run.tasks.commits import Commits
+from redbroker.streams.run.tasks.upstream import Upstream
 from tests.support.apps import instance_of
 from tests.support.repetitions import seeds
 

@@ -20,7 +20,7 @@ from redbroker.operations.dead_letters.senders import RedisSender
 from redbroker.operations.dead_letters.siblings import REPEATS_RESULTS
 from redbroker.operations.dead_letters.targets import preview_resend
 from redbroker.operations.repeats import check_resend
-from redbroker.streams.tasks import dead_letters
+from redbroker.streams.run.tasks import dead_letters
 from redbroker.wire.partitioner import choose_partition
 from tests.operations.trace.tracing import trace
 from tests.support.servers import Server

@@ -18,7 +18,7 @@ from redbroker.client.clock import Clock
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Bounds
 from redbroker.settings.config import Settings
-from redbroker.streams.tasks.task import Task
+from redbroker.streams.run.tasks.task import Task
 from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.stream_process import a_process, counts, word_count

@@ -9,7 +9,7 @@ from redbroker.base.errors import ErrorCode, KafkaError, suggest_similar_name
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.streams.applications import Applications
-    from redbroker.streams.description import Application
+    from redbroker.streams.state.description import Application
 
 
 def get_application_store(engine: Engine) -> Applications:
@@ -21,7 +21,7 @@ def get_application_store(engine: Engine) -> Applications:
 
 async def load_application(engine: Engine, name: str) -> Application:
     """Load the description of a stream application. Raises RESOURCE_NOT_FOUND, with a similar name if there is one."""
-    from redbroker.streams.description import read_application
+    from redbroker.streams.state.description import read_application
 
     store = get_application_store(engine)
     description_json = await store.read(name)
@@ -34,7 +34,7 @@ async def load_application(engine: Engine, name: str) -> Application:
 
 async def load_applications_reading(engine: Engine, topic: str) -> list[Application]:
     """Load the descriptions of the stream applications that read a topic."""
-    from redbroker.streams.description import read_application
+    from redbroker.streams.state.description import read_application
 
     descriptions = await get_application_store(engine).all()
     quoted_topic = f'"{topic}"'.encode()

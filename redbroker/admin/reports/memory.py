@@ -26,7 +26,7 @@ from redbroker.security.permissions import Permission
 if TYPE_CHECKING:
     from redbroker.admin.reports import ReportRequest
     from redbroker.engine import Engine
-    from redbroker.streams.description import Application
+    from redbroker.streams.state.description import Application
 
 OUTBOX = "(outbox)"
 """The name of the row that `measure_stores` adds for the positions and the undelivered outputs of all tasks."""
@@ -252,7 +252,7 @@ async def _measure_applications(
 
     Hidden applications are only measured if the reader may describe the cluster.
     """
-    from redbroker.streams.description import read_application
+    from redbroker.streams.state.description import read_application
 
     descriptions = await get_application_store(engine).all()
     parts = []

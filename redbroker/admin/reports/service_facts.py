@@ -166,7 +166,7 @@ async def _load_internal_topics(engine: Engine) -> dict[str, set[str]]:
     """Return the internal topics of each stream application of the SDK."""
     topics_by_application = {}
     for name, description_json in (await get_application_store(engine).all()).items():
-        from redbroker.streams.description import read_application  # a slow import, which few clusters need
+        from redbroker.streams.state.description import read_application  # a slow import, which few clusters need
 
         with contextlib.suppress(KafkaError):  # of a later version: its topics are not folded
             parts = read_application(name, description_json).parts

@@ -26,7 +26,7 @@ from redbroker.wire.records import iter_records, read_header
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.streams.description import Application, Operation, SubtopologyDescription
+    from redbroker.streams.state.description import Application, Operation, SubtopologyDescription
 
 RECORDS_MAX = 50_000
 """So many waiting records are decoded for their timestamps."""

@@ -13,7 +13,7 @@ from redbroker.base.types import split_into_chunks
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.streams.description import Application, SubtopologyDescription
+    from redbroker.streams.state.description import Application, SubtopologyDescription
 
 TASKS_AT_ONCE = 500
 FIELDS_ONLY_FOR_DEPLOYS = {"named", "place", "code", "arguments"}
@@ -97,7 +97,7 @@ class _StoredTask(NamedTuple):
 async def snapshot(engine: Engine, application: Application) -> ApplicationSnapshot:
     """Load the current state of a stream application. The cost does not depend on the size of its stores."""
     from redbroker.engine.groups.group_types import find_partition_owners
-    from redbroker.streams.counts import read_dropped
+    from redbroker.streams.run.counts import read_dropped
 
     group = await engine.groups.get(application.id)
     owners = find_partition_owners(group) if group else {}

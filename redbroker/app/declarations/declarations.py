@@ -11,8 +11,8 @@ from redbroker.app.values.encoding import as_bytes, cached_serializer, encode_pa
 from redbroker.base.client_names import UNNAMED
 from redbroker.client.errors import UndeclaredTypeError
 from redbroker.settings.config import SettingsError
-from redbroker.streams.topology import Topology
-from redbroker.streams.values.own_types import Types
+from redbroker.streams.declare.topology import Topology
+from redbroker.streams.state.values.own_types import Types
 
 if TYPE_CHECKING:
     from redbroker.app.calls.outages import DatabaseProbe
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.queue import Queue
     from redbroker.app.jobs.sent_job import SentJob
     from redbroker.app.sending.app_loop import AppLoop
-    from redbroker.streams.values.serdes import Serde
+    from redbroker.streams.state.values.serdes import Serde
 
 
 class JobFinder(Protocol):

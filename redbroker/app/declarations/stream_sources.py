@@ -13,18 +13,19 @@ from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.streams.failures import check_failures
 from redbroker.base.durations import Span
 from redbroker.engine.metadata.topic import check_topic_argument
-from redbroker.streams.flow import add_source
-from redbroker.streams.global_table import GlobalTable
-from redbroker.streams.nodes import OnFailure, build_topology_error
-from redbroker.streams.stream import Stream
-from redbroker.streams.table import Table, add_table, add_versioned_table
-from redbroker.streams.topology import Topology, detect_encoding, parse_duration_ms
-from redbroker.streams.values.stored_fields import add_class_check
+from redbroker.streams.declare.flow import add_source
+from redbroker.streams.declare.global_table import GlobalTable
+from redbroker.streams.declare.stream import Stream
+from redbroker.streams.declare.table import Table, add_table, add_versioned_table
+from redbroker.streams.declare.topology import Topology, detect_encoding
+from redbroker.streams.plan.durations import parse_duration_ms
+from redbroker.streams.plan.nodes import OnFailure, build_topology_error
+from redbroker.streams.state.values.stored_fields import add_class_check
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.settings.kafka_configs.values import ConfigValue
-    from redbroker.streams.values.serdes import Serde
+    from redbroker.streams.state.values.serdes import Serde
 
 
 Key = TypeVar("Key", default=str)

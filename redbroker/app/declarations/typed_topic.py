@@ -26,8 +26,8 @@ from redbroker.client.serializers import decode_record
 from redbroker.client.types import ConsumerRecord, Sent
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.settings.kafka_configs.values import without_units
-from redbroker.streams.values.any_value import ANY
-from redbroker.streams.values.serdes import CustomSerde, add_string_encoding
+from redbroker.streams.state.values.any_value import ANY
+from redbroker.streams.state.values.serdes import CustomSerde, add_string_encoding
 
 if TYPE_CHECKING:
     from redbroker.app.calls.context import Context

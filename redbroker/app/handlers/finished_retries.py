@@ -22,7 +22,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.retry_topics import RERUN_SUFFIX
 from redbroker.base.types import TopicPartition
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
-from redbroker.streams.tasks.purge import delete_before
+from redbroker.streams.run.tasks.purge import delete_before
 
 if TYPE_CHECKING:
     from redbroker.app.handlers.subscription import Subscription

@@ -13,11 +13,11 @@ from redbroker.app.streams.distant_stores import DistantStores
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.client.connection import Connection
 from redbroker.engine.interface import require_redis
-from redbroker.streams.query import StoreReads, Stores
+from redbroker.streams.state.query import StoreReads, Stores
 
 if TYPE_CHECKING:
     from redbroker.app.config import AppConfig
-    from redbroker.streams.description import Application
+    from redbroker.streams.state.description import Application
 
 
 class Host:

@@ -14,7 +14,7 @@ from typing import Any, get_args, get_origin
 from redbroker.base.callables import resolve_signature
 from redbroker.base.error_text import format_error
 from redbroker.client.serializers import JSON, make_serializer
-from redbroker.streams.values.serdes import Serde
+from redbroker.streams.state.values.serdes import Serde
 
 __all__ = [
     "JobError",

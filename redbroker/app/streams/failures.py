@@ -19,15 +19,15 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.tracebacks import release_frames
 from redbroker.base.types import format_record_position
 from redbroker.engine.metadata.topic import check_topic_argument
-from redbroker.streams.failures import DeadLetter, Failures, Repetition
-from redbroker.streams.nodes import Node
-from redbroker.streams.values.any_value import ANY, decode_value
+from redbroker.streams.plan.nodes import Node
+from redbroker.streams.run.failures import DeadLetter, Failures, Repetition
+from redbroker.streams.state.values.any_value import ANY, decode_value
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.client.clock import Clock
-    from redbroker.streams.nodes import OnFailure, Source
-    from redbroker.streams.topology import Topology
+    from redbroker.streams.declare.topology import Topology
+    from redbroker.streams.plan.nodes import OnFailure, Source
 
 
 log = logging.getLogger(get_earlier_logger_name(__name__))

@@ -13,17 +13,17 @@ from pydantic_core import from_json
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.engine.groups.maintenance import require_empty
 from redbroker.engine.keys import TaskKeys
-from redbroker.streams.continuation import build_refusal
-from redbroker.streams.nodes import StoreFormat
-from redbroker.streams.query import Query, StoreLocation
-from redbroker.streams.values.serdes import BYTES, Serde
-from redbroker.streams.values.stored_fields import ChangedClass
-from redbroker.streams.values.windowed_key import remove_type_name
+from redbroker.streams.plan.continuation import build_refusal
+from redbroker.streams.plan.nodes import StoreFormat
+from redbroker.streams.state.query import Query, StoreLocation
+from redbroker.streams.state.values.serdes import BYTES, Serde
+from redbroker.streams.state.values.stored_fields import ChangedClass
+from redbroker.streams.state.values.windowed_key import remove_type_name
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.streams.description import Application, SubtopologyDescription
-    from redbroker.streams.topology import Topology
+    from redbroker.streams.declare.topology import Topology
+    from redbroker.streams.state.description import Application, SubtopologyDescription
 
 
 POLLS = 50

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from redbroker.streams.failures import Repetition
-    from redbroker.streams.nodes import Node, Source
-    from redbroker.streams.topology import Topology
+    from redbroker.streams.declare.topology import Topology
+    from redbroker.streams.plan.nodes import Node, Source
+    from redbroker.streams.run.failures import Repetition
 
 ONE_TO_ONE = (
     "source",

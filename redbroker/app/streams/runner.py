@@ -41,25 +41,25 @@ from redbroker.client.types import ConsumerRecord, OffsetAndMetadata
 from redbroker.engine.groups.service_reports import Flow
 from redbroker.engine.interface import require_redis
 from redbroker.engine.streams.stored_task import LOST
-from redbroker.streams.batch_size import Turns
-from redbroker.streams.continuation import check_partition
-from redbroker.streams.counts import COMMITS, Counts
-from redbroker.streams.nodes import Subtopology
-from redbroker.streams.outputs.delivery import SENT
-from redbroker.streams.shape_warnings import list_shape_warnings
-from redbroker.streams.stores.cache import CacheLimit
-from redbroker.streams.tasks.inputs import LIVE_MS
-from redbroker.streams.tasks.purge import purge_regularly
-from redbroker.streams.tasks.sizes import StoreSizes
-from redbroker.streams.tasks.task import Task
-from redbroker.streams.tasks.upstream import Upstream
-from redbroker.streams.tasks.waiter import BLOCKED_MIN_DELAY_S
-from redbroker.streams.topology import Topology
-from redbroker.streams.values.serdes import SchemaSerde
+from redbroker.streams.advice.shape_warnings import list_shape_warnings
+from redbroker.streams.declare.topology import Topology
+from redbroker.streams.plan.continuation import check_partition
+from redbroker.streams.plan.nodes import Subtopology
+from redbroker.streams.run.batch_size import Turns
+from redbroker.streams.run.counts import COMMITS, Counts
+from redbroker.streams.run.outputs.delivery import SENT
+from redbroker.streams.run.tasks.inputs import LIVE_MS
+from redbroker.streams.run.tasks.purge import purge_regularly
+from redbroker.streams.run.tasks.sizes import StoreSizes
+from redbroker.streams.run.tasks.task import Task
+from redbroker.streams.run.tasks.upstream import Upstream
+from redbroker.streams.run.tasks.waiter import BLOCKED_MIN_DELAY_S
+from redbroker.streams.state.stores.cache import CacheLimit
+from redbroker.streams.state.values.serdes import SchemaSerde
 
 if TYPE_CHECKING:
     from redbroker.app.config import StreamsConfig
-    from redbroker.streams.tasks.commits import Position
+    from redbroker.streams.run.tasks.commits import Position
 
 
 log = logging.getLogger(get_earlier_logger_name(__name__))

@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 from redbroker.client import tracing
 from redbroker.client.tracing import OpenTelemetry
-from redbroker.streams.batch_size import TooManyResults
+from redbroker.streams.run.batch_size import TooManyResults
 
 if TYPE_CHECKING:
     from redbroker.client.types import ConsumerRecord
-    from redbroker.streams.tasks.inputs import Run
+    from redbroker.streams.run.tasks.inputs import Run
 
 
 LINKS_MAX = 128

@@ -21,11 +21,11 @@ from redbroker.app.topics.own_topics import (
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.streams.applications import Applications
 from redbroker.machines.consumer_group import ConsumerGroup
-from redbroker.streams.continuation import adopt, adopt_topics
-from redbroker.streams.description import Application, read_application
-from redbroker.streams.nodes import Node, build_topology_error
-from redbroker.streams.stored_layout import lay_out_as_before
-from redbroker.streams.topology import Topology
+from redbroker.streams.declare.topology import Topology
+from redbroker.streams.plan.continuation import adopt, adopt_topics
+from redbroker.streams.plan.nodes import Node, build_topology_error
+from redbroker.streams.plan.stored_layout import lay_out_as_before
+from redbroker.streams.state.description import Application, read_application
 
 if TYPE_CHECKING:
     from redbroker.app.topics.declared import DeclaredTopic

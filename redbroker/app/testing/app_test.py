@@ -37,7 +37,7 @@ from redbroker.engine.memory.storage import MemoryNotifications, MemoryStorage
 from redbroker.engine.shares.delayed import APPENDED
 from redbroker.jobs.records import list_priority_topics, parse_function_name
 from redbroker.settings.config import Settings
-from redbroker.streams.values.any_value import is_read_as_string
+from redbroker.streams.state.values.any_value import is_read_as_string
 from redbroker.wire.records import iter_records, read_header
 
 if TYPE_CHECKING:

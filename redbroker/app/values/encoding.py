@@ -15,8 +15,8 @@ from redbroker.app.values.own_serializers import build_user_serdes
 from redbroker.base.errors import ErrorCode
 from redbroker.client.errors import ProducerRecord, SerializationError
 from redbroker.client.serializers import make_serializer
-from redbroker.streams.values.serdes import JSON, STRICT_JSON_OPTIONS, Serde, StringSerde, encode_json
-from redbroker.streams.values.windowed_key import WindowedKey
+from redbroker.streams.state.values.serdes import JSON, STRICT_JSON_OPTIONS, Serde, StringSerde, encode_json
+from redbroker.streams.state.values.windowed_key import WindowedKey
 
 if TYPE_CHECKING:
     from redbroker.app.values.topic_schema import TopicSchema

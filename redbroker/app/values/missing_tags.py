@@ -13,7 +13,7 @@ from typing import Any
 
 from redbroker.app.values.value_types import format_type, members_of
 from redbroker.client.serializers import JSON, has_structs, make_serializer
-from redbroker.streams.values.serdes import Serde
+from redbroker.streams.state.values.serdes import Serde
 
 
 class TagCheck:

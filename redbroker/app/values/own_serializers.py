@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from redbroker.client.serializers import BYTES, make_serializer
-from redbroker.streams.values.serdes import CustomSerde, Serde
+from redbroker.streams.state.values.serdes import CustomSerde, Serde
 
 
 def build_user_serdes(

@@ -16,7 +16,7 @@ from redbroker.client.differences import describe_difference
 from redbroker.client.serializers import BY_ALIAS_OR_NAME, has_structs, make_adapter, make_serializer
 from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import Named, attach_name, copy_branch_origin
-from redbroker.streams.values.serdes import Serde
+from redbroker.streams.state.values.serdes import Serde
 
 SCALAR_TYPES = frozenset((str, int, float, bool, bytes, type(None)))
 MARK = "\ud800"

@@ -16,7 +16,7 @@ from redbroker.schemas.named import attach_name
 from redbroker.schemas.protobuf import Protobuf, is_message
 from redbroker.schemas.protobuf_values import message_to_plain
 from redbroker.schemas.schema import Schema
-from redbroker.streams.values.serdes import Serde
+from redbroker.streams.state.values.serdes import Serde
 
 
 class Conversions(NamedTuple):

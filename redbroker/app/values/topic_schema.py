@@ -31,7 +31,7 @@ from redbroker.schemas.protobuf import Protobuf, is_message
 from redbroker.schemas.readers import ReaderCache
 from redbroker.schemas.registry import Registry, RejectedError, UnavailableError, WriterSchema
 from redbroker.schemas.schema import Reader, Schema
-from redbroker.streams.values.serdes import SchemaSerde
+from redbroker.streams.state.values.serdes import SchemaSerde
 from redbroker.wire.schema_ids import prepend_header_id, read_id_prefix
 
 log = logging.getLogger(get_earlier_logger_name(__name__))

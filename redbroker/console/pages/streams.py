@@ -20,7 +20,7 @@ from redbroker.console.context import get_console, get_user
 from redbroker.console.graph import arrange_steps
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import render_page
-from redbroker.streams.description import Application, read_application
+from redbroker.streams.state.description import Application, read_application
 
 if TYPE_CHECKING:
     from starlette.requests import Request

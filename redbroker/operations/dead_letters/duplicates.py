@@ -30,7 +30,7 @@ from redbroker.operations.dead_letters.letters import (
 if TYPE_CHECKING:
     from redbroker.admin.over_redis import OverRedis
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.streams.description import Application, RecordId
+    from redbroker.streams.state.description import Application, RecordId
     from redbroker.wire.records import Record
 
 SKIPPED_MAX = 10_000

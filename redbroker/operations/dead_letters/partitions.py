@@ -6,7 +6,7 @@ import zlib
 from typing import TYPE_CHECKING
 
 from redbroker.base.retry_topics import RESUME_PARTITION_HEADER
-from redbroker.streams.values.windowed_key import get_partitioning_bytes
+from redbroker.streams.state.values.windowed_key import get_partitioning_bytes
 from redbroker.wire.partitioner import choose_partition
 
 if TYPE_CHECKING:

@@ -44,7 +44,7 @@ from redbroker.operations.dead_letters.letters import (
 from redbroker.operations.dead_letters.reruns import Route, Routes, append_rerun, create_rerun_topic
 from redbroker.operations.dead_letters.siblings import Position, Siblings
 from redbroker.operations.dead_letters.unread_topics import UnreadTopics
-from redbroker.streams.marks import ORIGIN, remove_marks
+from redbroker.streams.state.marks import ORIGIN, remove_marks
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster

@@ -12,8 +12,8 @@ import pytest
 from redbroker import RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.streams.applications import Applications
-from redbroker.streams.tasks.task import Task
-from redbroker.streams.tasks.upstream import Upstream
+from redbroker.streams.run.tasks.task import Task
+from redbroker.streams.run.tasks.upstream import Upstream
 from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.waiting import until

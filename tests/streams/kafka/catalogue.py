@@ -10,9 +10,9 @@ from datetime import timedelta
 from typing import Any
 
 from redbroker import RedBroker
-from redbroker.streams.stream import Flow, Grouped, Stream
-from redbroker.streams.table import Table
-from redbroker.streams.windows import SessionWindows, SlidingWindows, TimeWindows, Windows
+from redbroker.streams.declare.stream import Flow, Grouped, Stream
+from redbroker.streams.declare.table import Table
+from redbroker.streams.plan.windows import SessionWindows, SlidingWindows, TimeWindows, Windows
 
 
 def group(value: str | None) -> str | None:

@@ -19,13 +19,13 @@ from redbroker.app.streams.topics import prepare
 from redbroker.base.types import ConsumerRecord
 from redbroker.client.clock import Clock
 from redbroker.engine import Engine
-from redbroker.streams.failures import Failures
-from redbroker.streams.operator import Operator
-from redbroker.streams.records import Records
-from redbroker.streams.stream import Flow
-from redbroker.streams.tasks.committer import Committer
-from redbroker.streams.tasks.task import Task
-from redbroker.streams.values.serdes import JSON, TEXT
+from redbroker.streams.declare.stream import Flow
+from redbroker.streams.run.failures import Failures
+from redbroker.streams.run.operator import Operator
+from redbroker.streams.run.tasks.committer import Committer
+from redbroker.streams.run.tasks.task import Task
+from redbroker.streams.state.records import Records
+from redbroker.streams.state.values.serdes import JSON, TEXT
 
 Output = tuple[Any, Any, int]
 """Key, value and timestamp."""

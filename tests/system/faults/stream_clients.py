@@ -22,11 +22,10 @@ from random import Random
 
 import orjson
 
-from redbroker import Producer, RedBroker
+from redbroker import Producer, RedBroker, tumbling
 from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Read, ReadResult
-from redbroker.streams.windows import tumbling
 from redbroker.wire.records import Record, iter_records, read_header
 from tests.streams.flows import END, Event, add_flows, expected_results
 from tests.support.apps import instance_of

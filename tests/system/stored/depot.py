@@ -13,7 +13,7 @@ from redbroker import Admin, KafkaError, Producer, RedBroker
 from redbroker.admin.reports import applications
 from redbroker.admin.reports.streams import snapshot
 from redbroker.engine import Engine
-from redbroker.streams.stores.parts import WHOLE_BYTES
+from redbroker.streams.state.stores.parts import WHOLE_BYTES
 from tests.system.stored.apps import settled, until
 from tests.system.stored.cluster import YEAR_2020_MS
 

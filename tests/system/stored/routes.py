@@ -10,7 +10,9 @@ from redbroker import Admin, Producer, RedBroker
 from tests.system.stored.apps import settled
 from tests.system.stored.cluster import YEAR_2020_MS
 
-HAS_COPIES = find_spec("redbroker.streams") is not None and find_spec("redbroker.streams.layout") is not None
+HAS_COPIES = find_spec("redbroker.streams") is not None and any(
+    find_spec(f"redbroker.streams.{package}") for package in ("layout", "plan")
+)
 INPUTS = ("vans", "drivers", "trips", "fares", "rides", "stops", "tips")
 STORED_NAMES = (
     b"store:driven-copy",

@@ -1,0 +1,164 @@
+"""The warnings at the start of an app, about shapes of a topology whose results can differ from those of SQL.
+
+Each has a section in docs/reference/details/streams.md#warnings-at-the-start.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING
+
+from redbroker.streams.plan.delays import list_senders
+from redbroker.streams.plan.joined_windows import list_window_join_warnings
+from redbroker.streams.plan.lookups import list_lookup_warnings
+from redbroker.streams.plan.timing import Timing, needs_time_order
+from redbroker.streams.run.tasks.deadlines import find_deadlines
+
+if TYPE_CHECKING:
+    from redbroker.streams.declare.topology import Topology
+    from redbroker.streams.plan.nodes import Node
+
+
+def list_shape_warnings(topology: Topology, application_id: str, *, strict_order: bool = False) -> list[str]:
+    """Return a warning, with its fix, for each part of a topology whose results can differ from those of SQL."""
+    topology.subtopologies()  # this adds the copies, and sets the delays of internal topics
+    warnings = _list_cycle_warnings(topology, application_id)
+    warnings += _list_own_topic_warnings(topology)
+    warnings += list_lookup_warnings(topology)
+    warnings += list_order_warnings(topology)
+    warnings += list_window_join_warnings(topology.nodes)
+    warnings += _list_quiet_expiry_warnings(topology)
+    if not strict_order:
+        warnings += _list_late_expiry_warnings(topology)
+    return warnings
+
+
+def _list_cycle_warnings(topology: Topology, application_id: str) -> list[str]:
+    """Return one warning if stored state keeps the app from cutting its cycles of internal topics."""
+    topics = topology.uncertain()
+    if not topics:
+        return []
+    joins = topology._list_uncut_joins()
+    return [
+        f"In a replay, records of {', '.join(topics)} can be processed after later ones, so results can differ. Lag"
+        f" has the same effect. The stored state keeps the join or merge {', '.join(joins)} in a task that cannot wait"
+        f" for them. Fix: `redbroker streams reset {application_id}`."
+    ]
+
+
+def _list_own_topic_warnings(topology: Topology) -> list[str]:
+    """Return a warning for each topic that the app writes with `to`, and reads again where time matters."""
+    written_topics = {node.topic for node in topology.nodes if node.operation == "sink"}
+    return [
+        f"The app writes {source.topic} and reads it again, but waits only for the senders of internal topics. So its"
+        " records can be processed after later ones, and results can differ. Fix: go on with the stream itself, as in"
+        " stream.to_table() or stream.repartition()"
+        for source in topology.sources.values()
+        if source.topic in written_topics and source.depends_on_time and not source.internal
+    ]
+
+
+def _list_quiet_expiry_warnings(topology: Topology) -> list[str]:
+    """Return a warning for each grouping of rows with `ttl` that do not expire while their partition is quiet.
+
+    Such a partition does not follow the time of the others: if its producer is only behind, it would lose rows that
+    its next records need. It does follow if the groups have a deadline, or if it waits for tasks upstream.
+    Groups that have a deadline only with `strict_order` get the warning of `_list_late_expiry_warnings`.
+    """
+    subtopologies = topology.subtopologies()
+    deadlines = find_deadlines(Timing(subtopologies), strict_order=True)
+    partition_counts = {part.name: part.partitions for part in topology.stored.parts}
+    warnings = []
+    for subtopology in subtopologies:
+        if partition_counts.get(subtopology.name) == 1 or any(source.is_awaited for source in subtopology.sources):
+            continue
+        warnings += [
+            f"The groups of {topic} have rows with a ttl, which expire by the time of their own partition. So the rows"
+            " of a quiet partition stay in their groups. Fix: let all partitions share their time, with repartition()"
+            " before the operation that has the ttl, as in app.stream(…).repartition().to_table(ttl=…)"
+            for topic in _list_expiring_group_topics(subtopology.nodes)
+            if deadlines[topic].compute_ms(0) == math.inf
+        ]
+    return warnings
+
+
+def _list_late_expiry_warnings(topology: Topology) -> list[str]:
+    """Return a warning for each internal topic whose expiries are in time only with `strict_order`.
+
+    No task can count these: while a partition is quiet, it sends nothing that could be out of order.
+    """
+    timing = Timing(topology.subtopologies())
+    partition_counts = {part.name: part.partitions for part in topology.stored.parts}
+    warnings = []
+    for topic, deadlines in find_deadlines(timing, strict_order=True).items():
+        sender = timing.sender_by_topic[topic]
+        needs_order = deadlines.compute_ms(0) == 0
+        has_one_time = partition_counts.get(sender.name) == 1 or any(source.is_awaited for source in sender.sources)
+        others = deadlines.leaders.difference(timing.get_upstream(sender))
+        meets_other_topic = any(not source.internal for other in others for source in other.sources)
+        if needs_order and (meets_other_topic or not has_one_time) and topic in _list_expiry_topics(sender.nodes):
+            warnings.append(
+                f"{topic} has changes of rows with a ttl, which expire by the time of their own partition. While that"
+                " gets no records, later operations still see its expired rows. Fix: RedBroker(…, strict_order=True)"
+            )
+    return warnings
+
+
+def _list_expiry_topics(nodes: Iterable[Node]) -> list[str | None]:
+    """Return the topics to which these nodes of one task send something when a `ttl` has passed."""
+    expiring: set[Node] = set()
+    for node in nodes:
+        if node.arguments.get("ttl") or not expiring.isdisjoint(node.causing_parents):
+            expiring.add(node)
+    return [node.topic for node in expiring if node.operation == "sink"]
+
+
+def _list_expiring_group_topics(nodes: Iterable[Node]) -> list[str]:
+    """Return the internal topics to which these nodes of one task send the groups of rows that have a `ttl`."""
+    topics = []
+    expiring: set[Node] = set()  # the tables whose rows change when a `ttl` has passed, and their groupings
+    for node in nodes:
+        has_expiring_input = not expiring.isdisjoint(node.parents)
+        if node.arguments.get("ttl") or (has_expiring_input and (node.is_table or node.operation == "group_by")):
+            expiring.add(node)
+        elif has_expiring_input and node.topic is not None and node.parents[0].operation == "group_by":
+            topics.append(node.topic)
+    return topics
+
+
+def list_order_warnings(topology: Topology) -> list[str]:
+    """Return a warning, with its fix, for each operation that needs the order of time, and does not get it."""
+    return [
+        f"{node.name} depends on the order of its records, but some come after later ones: a merge or join before it"
+        " passes on delayed results and others. Fix: if the order matters, use an aggregate that does not depend on"
+        " it: a window in place of timers or ttl, and in place of to_table a reduce that keeps the later value"
+        for node in _find_unordered_state(topology.nodes, topology._get_sinks_by_source())
+    ]
+
+
+def _find_unordered_state(nodes: Iterable[Node], sinks: Mapping[Node, Node]) -> list[Node]:
+    """Return the operations that depend on the order of their records, and get delayed records mixed with others.
+
+    These are `process`, `to_table` and stores with `ttl`, behind an outer join, or behind a merge or join of streams
+    that has a delayed input. The arguments are those of `delays.set_source_delays`.
+    """
+    delayed: set[Node] = set()  # the nodes whose results can have been held back
+    mixed: set[Node] = set()  # and those where such results come after later ones
+    affected = []
+    for node in nodes:
+        senders = list_senders(node, sinks)
+        if node.operation == "table_lookup":  # the changes of the table have no results
+            senders = senders[:1]
+        is_stream_join = node.joined_key is not None
+        is_input_delayed = not delayed.isdisjoint(senders)
+        is_input_mixed = not mixed.isdisjoint(senders)
+        if is_input_delayed or (node.delay is not None and node not in sinks):
+            delayed.add(node)
+        if is_input_mixed and needs_time_order(node):
+            affected.append(node)
+        elif node.arguments.get("final"):  # windows close in the order of time, whatever that of their records is
+            continue
+        elif is_input_mixed or (is_stream_join and node in delayed) or (node.operation == "merge" and is_input_delayed):
+            mixed.add(node)
+    return affected

@@ -1,0 +1,1 @@
+"""What users declare: streams, tables and their operations. Each adds nodes to a topology. Begin with stream.py."""

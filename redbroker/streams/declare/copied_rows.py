@@ -1,0 +1,85 @@
+"""The nodes that store the copy of a table, as a foreign-key join needs of its own: see `layout/cycles.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from redbroker.streams.declare.flow import Flow
+from redbroker.streams.plan.joined_windows import compute_copy_retention_ms
+from redbroker.streams.plan.nodes import StoreFormat
+from redbroker.streams.run.operators.early_responses import Numbering, OrderedResponses
+from redbroker.streams.run.operators.partial_copy import CopiedTable
+from redbroker.streams.run.operators.table_source import TableSource
+from redbroker.streams.run.operators.window_copy import WindowCopy
+from redbroker.streams.state.stores.view import StoredView
+
+if TYPE_CHECKING:
+    from redbroker.streams.plan.nodes import Node
+    from redbroker.streams.run.context import TaskContext
+    from redbroker.streams.run.operator import Operator
+    from redbroker.streams.run.operators.foreign_key import Responses
+    from redbroker.streams.state.stores.view import View
+    from redbroker.streams.state.values.serdes import Serde
+
+
+def make_copy_operator(task: TaskContext, copy: Node, table: Flow[Any, Any], *, with_old: bool) -> Operator:
+    """Create the operator of the node `copy`, which stores the rows of `table` for as long as the table has them."""
+    kept_ms = compute_copy_retention_ms(copy, table._app.topology.nodes)
+    if kept_ms is None:
+        return TableSource(task, copy.name, table._key, table._value, with_old)
+    return WindowCopy(task, copy.name, table._key, table._value, with_old, kept_ms)
+
+
+def make_copied_table(
+    task: TaskContext, copy: Node, table: Flow[Any, Any], make_view: Callable[[TaskContext], View]
+) -> CopiedTable:
+    """Return the object with which a task reads `table` for its partial `copy`. `make_view` is that of the table."""
+    sender = next(part for part in table._app.topology.subtopologies() if table._node in part.nodes)
+    return CopiedTable(copy.name, table._key, table._value, lambda: task.open_other_task(sender), make_view)
+
+
+@dataclass
+class ReferringRows:
+    """Where the last step of a foreign-key join finds the rows that refer to others: in their table, or in a copy.
+
+    make_view   creates the view of the table itself
+    referring   the node that sends the subscriptions
+    response    the serde of the responses
+    """
+
+    table: Flow[Any, Any]
+    make_view: Callable[[TaskContext], View]
+    referring: Node
+    response: Serde
+
+    def add_copy(self, label: str) -> Node:
+        """Number the changes of the table before they are subscribed, and add a stored copy of them. Return that."""
+        table = self.table
+        key = table._key
+        value = table._value
+        numbering: Node = table._add_node(
+            "number", lambda task: Numbering(task, str(source.topic)), name=f"{label}-number"
+        )
+        numbering.original = table._node
+        self.referring.parents = (numbering,)
+        source = Flow(table._app, numbering, key, value)._send_to_copy_topic(label, is_table=True)
+        copy: Node = Flow(table._app, source)._add_node(
+            "table",
+            lambda task: make_copy_operator(task, copy, table, with_old=True),
+            name=label,
+            stores=(label,),
+            format=StoreFormat(key, value),
+        )
+        copy.original = numbering
+        return copy
+
+    def make_operator(self, task: TaskContext, rows: Node, make_responses: Callable[[View], Responses]) -> Operator:
+        """Create the operator that joins the responses with the table of the node `rows`, which may be the copy."""
+        if rows.original is None:
+            return make_responses(self.make_view(task))
+        key = self.table._key
+        view = StoredView(task.state.get_store(rows.stores[0]), key, self.table._value)
+        [source] = rows.parents
+        return OrderedResponses(task, str(source.topic), make_responses(view), key, self.response)

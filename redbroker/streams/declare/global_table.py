@@ -1,0 +1,148 @@
+"""A table that all tasks can read, whatever the keys of their records are.
+
+    countries = app.global_table("countries")
+    orders.join(countries, lambda order, country: …, on=lambda order: order["country"])
+
+Kafka Streams copies such a table to each process. Here, its own tasks store it once, and joins read the rows that they
+need from Redis: each batch makes one request per partition.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple
+
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.errors import KafkaError
+from redbroker.streams.declare.flow import K, V
+from redbroker.streams.run.functions import call_for_each_row
+from redbroker.streams.run.operators.key_forms import KeyFormCheck
+from redbroker.streams.state.query import Query, Stores
+from redbroker.streams.state.stores.view import RowLookup
+
+if TYPE_CHECKING:
+    from redbroker.engine.keys import TaskKeys
+    from redbroker.streams.declare.topology import Topology
+    from redbroker.streams.run.context import TaskContext
+    from redbroker.streams.state.records import Records
+
+
+log = logging.getLogger(get_earlier_logger_name(__name__))
+
+POLL_S = 0.05
+WARN_S = 10.0
+
+
+class GlobalTable(NamedTuple, Generic[K, V]):
+    """The latest value of each key of a topic, which streams can join by any key. `app.global_table` returns it.
+
+    topic   the topic that it reads
+    store   the name of its state, for `app.query`
+
+    countries = app.global_table("countries")
+    orders.join(countries, lambda order, country: {**order, **country}, on=lambda order: order["country"])
+    """
+
+    topic: str
+    store: str
+
+
+class GlobalRows(RowLookup):
+    """Reads a global table in a task. `on(key, value)` returns the key of the row for a record.
+
+    The first read waits until the table has everything that its topic contains at this time. So the first records are
+    joined with a complete table.
+    """
+
+    def __init__(
+        self,
+        join: str,
+        table: GlobalTable[Any, Any],
+        task: TaskContext,
+        topology: Topology,
+        on: Callable[[Any, Any], Any],
+    ) -> None:
+        self._join = join
+        self._on = on
+        self._are_keys_checked = False
+        self._is_complete = False
+        self._table = table
+        self._stores = Stores(task.engine, task.application_id, topology, task.reads)
+        self._query = Query(lambda: self._stores, table.store)
+
+    async def look_up(self, records: Records) -> list[Any]:
+        """Read the row for each record from Redis; None if there is none.
+
+        The first call waits until the table is complete.
+        """
+        if not self._is_complete:
+            await self._wait_until_complete()
+            self._is_complete = True
+        row_keys = call_for_each_row(self._on, records.keys, records.values)
+        rows = await self._query.get_each(row_keys)
+        if not self._are_keys_checked:
+            await self._check_keys(row_keys, rows)
+        return rows
+
+    async def _check_keys(self, row_keys: list[Any], rows: list[Any]) -> None:
+        """Warn if no row was found, and the keys of `on` have another form than a key of the table."""
+        if any(row is not None for row in rows):
+            self._are_keys_checked = True
+            return
+        if all(key is None for key in row_keys):
+            return
+        location = await self._stores.find(self._table.store)
+        for task in location.tasks:
+            store_key = task.store(self._table.store)
+            sample = await self._stores.call(store_key, "HRANDFIELD", store_key, 1, "WITHVALUES")
+            if sample:
+                check = KeyFormCheck(self._join, location.key)
+                check.note("on", row_keys)
+                check.note("table", [location.key.decode(sample[0])])
+                self._are_keys_checked = True
+                return
+
+    async def _wait_until_complete(self) -> None:
+        """Wait until the table's tasks have processed all that its topic has now. Logs a warning every `WARN_S`."""
+        tasks = (await self._stores.find(self._table.store)).tasks
+        end_offsets = []
+        for partition in range(len(tasks)):
+            end_offset = await self._load_end_offset(partition)
+            end_offsets.append(end_offset)
+        next_warning_s = time.monotonic() + WARN_S
+        while True:
+            behind_count = 0
+            for task, end_offset in zip(tasks, end_offsets, strict=True):
+                if await self._load_task_offset(task) < end_offset:
+                    behind_count += 1
+            if not behind_count:
+                return
+            if time.monotonic() > next_warning_s:
+                log.warning(
+                    "A join waits for the global table %s: %d of its %d partitions are not processed yet.",
+                    self._table.topic,
+                    behind_count,
+                    len(tasks),
+                )
+                next_warning_s += WARN_S
+            await asyncio.sleep(POLL_S)
+
+    async def _load_end_offset(self, partition: int) -> int:
+        """Return the last stable offset of a partition of the table's topic, which is created if it is missing."""
+        engine = self._stores.engine
+        topic = await engine.topics.ensure(self._table.topic)
+        [bounds] = await engine.log.bounds([(topic, partition)])
+        if isinstance(bounds, KafkaError):
+            raise bounds
+        return bounds.last_stable_offset
+
+    async def _load_task_offset(self, task: TaskKeys) -> int:
+        """Return the offset up to which a task of the table has committed; 0 before its first commit."""
+        task_hash = task.task
+        offset_field = f"in {self._table.topic}"
+        # The first argument of `call` only selects the Redis server. The command follows it.
+        offset = await self._stores.call(task_hash, "HGET", task_hash, offset_field)
+        return int(offset or 0)

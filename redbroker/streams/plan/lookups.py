@@ -1,0 +1,288 @@
+"""What a topology needs so that a stream sees a table as of the time of its record.
+
+A task processes the records of both in the order of time. That is enough unless one side is *delayed*: made of results
+that come after their time, such as those of closed windows.
+
+    a delayed stream   the table keeps the rows that it replaces meanwhile (`stores/replaced_rows.py`)
+    a delayed table    its rows count from when they come. So they must come before any later record is processed
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import product
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from redbroker.streams.declare.topology import Topology
+    from redbroker.streams.plan.nodes import Node, Source
+    from redbroker.streams.run.context import TaskContext
+    from redbroker.streams.state.stores.view import View
+
+
+@dataclass(eq=False)
+class TableStore:
+    """A store from which the rows of a table are read, or computed.
+
+    view        creates the object that reads it in a task
+    delays_ms   by the name of each lookup whose records are delayed: how long after their time they can come
+    """
+
+    view: Callable[[TaskContext], View]
+    delays_ms: dict[str, int]
+
+
+def list_table_stores(table: Node) -> list[TableStore]:
+    """Return the stores from which the rows of a table are read or computed, except stores of windows."""
+    stores = [node.table_store for node in _list_store_nodes(table) if node.table_store is not None]
+    return list(dict.fromkeys(stores))
+
+
+@dataclass(frozen=True)
+class LookupShape:
+    """What a lookup must know of its topology to warn of changes that its records have missed.
+
+    orders_ties      offsets decide whether a record sees a change with the same time: both can come from the same
+                     topic, and no task upstream holds changes back
+    stores           those of the task whose input changes the row of the same key, and its joins by foreign key
+    windows          the grace and the retention, in ms, of each store of windows that it reads
+    fix              what to do if changes come after their records
+    """
+
+    orders_ties: bool
+    stores: list[str]
+    windows: list[tuple[int, int]]
+    fix: str
+
+
+def describe_lookup(topology: Topology, lookup: Node) -> LookupShape:
+    """Return the shape of a lookup."""
+    stream, table = lookup.parents
+    delays_ms = _compute_delays(topology)
+    gets_held_changes = any(delays_ms[source.node] is not None for source in _list_sources(topology, table))
+    if delays_ms[table] is not None:
+        fix = "join the results that make the table as a stream, with before=, after= and grace="
+        if gets_held_changes and delays_ms[table] == 0:  # results of timers, which are in time unless they are held
+            fix += ". If a partition without records has held the change back, RedBroker(…, strict_order=True) helps"
+    elif all(node.operation == "table" for node in _list_store_nodes(table)) and not any(
+        source.internal for source in _list_sources(topology, table)
+    ):
+        fix = "let records wait for changes, with history= of the table (and no ttl=) and grace= of the join"
+    else:
+        fix = "write the records that make the table in the order of time, and before those of the stream"
+    windows = [node.arguments for node in _list_store_nodes(table) if "retention" in node.arguments]
+    shares_source = not _find_origins(topology, stream).isdisjoint(_find_origins(topology, table))
+    return LookupShape(
+        orders_ties=shares_source and not gets_held_changes,
+        stores=_list_same_key_stores(table),
+        windows=[(window["grace"], window["retention"]) for window in windows],
+        fix=fix,
+    )
+
+
+def is_looked_up(topology: Topology, join: str) -> bool:
+    """Return whether a lookup reads the results of the join by foreign key that has this name."""
+    return any(join in _list_same_key_stores(lookup.parents[1]) for lookup in _list_lookups(topology))
+
+
+def _find_origins(topology: Topology, node: Node) -> set[Node]:
+    """Return the sources of the application's topics whose records cause the results of a node, through all tasks."""
+    origins = set()
+    for source in _list_sources(topology, node):
+        if source.topic in topology.internal:
+            sink, _ = topology.internal[source.topic]
+            origins |= _find_origins(topology, sink)
+        else:
+            origins.add(source.node)
+    return origins
+
+
+def _list_same_key_stores(table: Node) -> list[str]:
+    """Return the stores of a table, and those of the tables of its task that it is made of, which have its keys."""
+    stores = list(table.stores[:1])
+    if table.add_own_copy is not None:  # a join by foreign key, which reports its input like a store
+        stores.append(table.name)
+    for parent in table.parents:
+        if parent.is_table or parent.operation == "table":  # the latter: the copy of a join by foreign key
+            stores += _list_same_key_stores(parent)
+    return list(dict.fromkeys(stores))
+
+
+def _list_store_nodes(table: Node) -> list[Node]:
+    """Return the nodes from whose stores the rows of a table are read or computed."""
+    if table.stores:
+        return [table]
+    return [node for parent in table.parents for node in _list_store_nodes(parent)]
+
+
+def plan_lookups(topology: Topology) -> None:
+    """Prepare a topology for its lookups, once it is certain which task has each operation.
+
+    This sets the `delays_ms` of the stores and the `priority` of sources, and can set `is_timed` of lookups.
+    """
+    for node in topology.nodes:
+        if node.table_store is not None:
+            node.table_store.delays_ms.clear()
+    for source in topology.sources.values():
+        source.priority = 0
+    delays_ms = _compute_delays(topology)
+    lookups = _list_lookups(topology)
+    for lookup in lookups:
+        _, table = lookup.parents
+        delay_ms = delays_ms[lookup]
+        if delay_ms is None and _gets_expiries_from_other_tasks(topology, lookup):
+            delay_ms = 0  # a quiet partition holds them back, like the results of timers
+        if delay_ms is not None:
+            for store in list_table_stores(table):
+                store.delays_ms[lookup.name] = delay_ms
+        lookup.is_timed |= any(_get_own_delay_ms(node) is not None for node in _list_in_task(table))
+    for _ in lookups:  # in rounds, because the stream of one lookup can feed the table of another
+        for node in lookups:
+            _put_table_first(topology, node)
+
+
+def _list_lookups(topology: Topology) -> list[Node]:
+    return [node for node in topology.nodes if node.operation == "table_lookup"]
+
+
+def _get_own_delay_ms(node: Node) -> int | None:
+    """Return how long after their time an operation can have results: 0 with timers. None if it has them at once.
+
+    A source only passes on the delay of its sender. A table with a `ttl` hides expired rows before it deletes them.
+    """
+    if node.delay is None or not node.parents or node.arguments.get("ttl"):
+        return None
+    return node.delay.max_ms
+
+
+def _compute_delays(topology: Topology) -> dict[Node, int | None]:
+    """Return how long after their time the results of each node can come, in all tasks. None if they come at once."""
+    delays_ms: dict[Node, int | None] = {}
+    for node in topology.nodes:
+        parents = node.causing_parents
+        if not parents and node.topic in topology.internal:
+            sink, _ = topology.internal[node.topic]
+            parents = (sink,)
+        input_delays_ms = [delay_ms for parent in parents if (delay_ms := delays_ms[parent]) is not None]
+        own_delay_ms = _get_own_delay_ms(node)
+        if input_delays_ms or own_delay_ms is not None:
+            delays_ms[node] = max(input_delays_ms, default=0) + (own_delay_ms or 0)
+        else:
+            delays_ms[node] = None
+    return delays_ms
+
+
+def _gets_expiries_from_other_tasks(topology: Topology, node: Node) -> bool:
+    """Return whether rows that expire before an internal topic can cause results of a node."""
+    for source in _list_sources(topology, node):
+        if source.topic in topology.internal:
+            sink, _ = topology.internal[source.topic]
+            has_ttl = any(sender.arguments.get("ttl") for sender in _list_in_task(sink))
+            if has_ttl or _gets_expiries_from_other_tasks(topology, sink):
+                return True
+    return False
+
+
+def _list_in_task(node: Node) -> list[Node]:
+    """Return a node, and all nodes of the same task whose records cause its results."""
+    nodes = [node]
+    for child in nodes:  # the loop appends to the list
+        nodes += [parent for parent in child.causing_parents if parent not in nodes]
+    return nodes
+
+
+def find_lookup_sources(lookup: Node, sources: Sequence[Source]) -> tuple[list[Source], list[Source]]:
+    """Return those of `sources` that feed the stream of a lookup within its task, and those that feed its table."""
+    stream_nodes, table_nodes = map(_list_in_task, lookup.parents)
+    stream_sources = [source for source in sources if source.node in stream_nodes]
+    table_sources = [source for source in sources if source.node in table_nodes]
+    return stream_sources, table_sources
+
+
+def _list_sources(topology: Topology, node: Node) -> list[Source]:
+    """Return the sources of the same task whose records cause the results of a node."""
+    nodes = _list_in_task(node)
+    return [source for source in topology.sources.values() if source.node in nodes]
+
+
+def _put_table_first(topology: Topology, lookup: Node) -> None:
+    """Let the topics of a lookup's table come before those of its stream, among records with the same time."""
+    stream, table = lookup.parents
+    table_sources = _list_sources(topology, table)
+    stream_sources = [source for source in _list_sources(topology, stream) if source not in table_sources]
+    for table_source, stream_source in product(table_sources, stream_sources):
+        if table_source.precedence <= stream_source.precedence:
+            table_source.priority = stream_source.priority + 1
+
+
+# --- warnings ----------------------------------------------------------------------------------------------------
+
+
+def list_lookup_warnings(topology: Topology) -> list[str]:
+    """Return a warning, with its fix, for each lookup whose records do not get the row of their time."""
+    delays_ms = _compute_delays(topology)
+    warnings = []
+    for lookup in _list_lookups(topology):
+        _, table = lookup.parents
+        if delays_ms[table]:
+            warnings.append(
+                f"The table of {lookup.name} is made of results that come after their time. A record sees those"
+                " that have come, and in a replay perhaps later ones. Fix: join the results as a stream, with before=,"
+                " after= and grace="
+            )
+        if delays_ms[lookup] is not None and _reads_windows(table):
+            warnings.append(
+                f"The records of {lookup.name} come after their time, and get windows as they are then, or none that"
+                " has closed. Fix: add final() to these windows, and join their results as a stream, with within="
+            )
+        if _passes_own_change(topology, lookup):
+            warnings.append(
+                f"The records of {lookup.name} also change its table, and are joined before they do, because their"
+                " operations are declared first. Fix: to see the change, declare the table first. For the previous"
+                " value, use process()"
+            )
+        if delays_ms[lookup] is None and delays_ms[table] is None and _arrives_twice(topology, lookup):
+            warnings.append(
+                f"The records of {lookup.name} also change its table, but through another internal topic. If records"
+                " of a key have the same time, one can see the changes of later ones. Fix: call repartition() once,"
+                " after the key is set, and use that stream for both the table and the join"
+            )
+    return warnings
+
+
+def _arrives_twice(topology: Topology, lookup: Node) -> bool:
+    """Return whether a record can reach a lookup through one topic of its task, and its table through another."""
+    stream, table = lookup.parents
+    for stream_source, table_source in product(_list_sources(topology, stream), _list_sources(topology, table)):
+        stream_origins = _find_origins(topology, stream_source.node)
+        table_origins = _find_origins(topology, table_source.node)
+        if stream_source is not table_source and not stream_origins.isdisjoint(table_origins):
+            return True
+    return False
+
+
+def _reads_windows(table: Node) -> bool:
+    """Return whether the rows of a table are read or computed from a store of windows, which keeps no earlier ones."""
+    return any(node.table_store is None for node in _list_store_nodes(table))
+
+
+def _passes_own_change(topology: Topology, lookup: Node) -> bool:
+    """Return whether a record can reach a lookup before it has changed a store that the lookup reads.
+
+    A record passes the children of a node in the order of their declaration, each with all that follows it.
+    """
+    stream, table = lookup.parents
+    to_stream = _list_in_task(stream)
+    if any(map(_get_own_delay_ms, [lookup, *to_stream])):
+        return False
+    to_stores = {earlier for node in _list_in_task(table) if node.stores for earlier in _list_in_task(node)}
+    for fork in to_stores.intersection(to_stream):
+        has_joined = False
+        for child in topology.nodes:
+            if fork not in child.parents:
+                continue
+            if has_joined and child in to_stores:
+                return True
+            has_joined |= child in to_stream
+    return False

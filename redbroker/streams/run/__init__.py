@@ -1,0 +1,1 @@
+"""What runs a plan: tasks read records, pass them through operators, and commit. Begin with tasks/task.py."""

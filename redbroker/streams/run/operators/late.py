@@ -1,0 +1,100 @@
+"""What happens to records that are too late for a window."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from redbroker.base.units import format_count
+from redbroker.streams.run.operators.sink import Sink
+from redbroker.streams.run.timestamps import format_time
+from redbroker.streams.state.records import Records
+from redbroker.streams.state.stream_time import IDLE_CAUSE
+
+if TYPE_CHECKING:
+    from redbroker.streams.run.context import TaskContext
+    from redbroker.streams.run.operators.aggregation import Aggregation
+
+
+def count_late(
+    task: TaskContext,
+    operation: str,
+    records: Records,
+    is_late: Sequence[bool],
+    *,
+    noun: str = "record",
+    argument: str = "grace=",
+) -> None:
+    """Count the records for which `is_late` is true, and log a warning about the first of them.
+
+    The warning also names what has moved the stream time so far that this record is late. `noun` says what the
+    records are, and `argument` is the one that allows them more time.
+    """
+    if not any(is_late):
+        return
+    first_index = is_late.index(True)
+    late_count = sum(is_late)
+    now_ms = records.now_ms[first_index]
+    task.counts.add(operation, "late", late_count)
+    task.counts.warn(
+        ("late", operation),
+        "%s came too late for %s in partition %d. The first has the time %s, and the stream time was moved to %s by %s."
+        " Fix: %s.",
+        format_count(late_count, noun),
+        operation,
+        task.partition,
+        format_time(records.times_ms[first_index]),
+        format_time(now_ms),
+        *_explain(task, now_ms, argument),
+    )
+
+
+def _explain(task: TaskContext, now_ms: int, argument: str = "grace=") -> tuple[str, str]:
+    """Return what has moved the stream time to `now_ms`, and how to keep that from making records late."""
+    more_time = f"allow more time with {argument}"
+    if now_ms <= task.time.released_ms:
+        return "records that could not wait any longer for a slower task", f"speed up that task, or {more_time}"
+    cause = task.time.describe_cause(now_ms) or "a record with that time"
+    if cause == IDLE_CAUSE:
+        return cause, f"raise idle=, or {more_time}"
+    if now_ms > task.clock_ms:
+        return cause, f"that time is in the future, so correct the clock of its producer, or {more_time}"
+    return cause, f"send records in the order of their times, or {more_time}"
+
+
+class LateRecords:
+    """Counts late records, and sends them to the topic for them, if there is one."""
+
+    def __init__(self, task: TaskContext, aggregation: Aggregation) -> None:
+        self._task = task
+        self._operation = aggregation.store
+        self._sink: Sink | None = None
+        if aggregation.late_topic is not None:
+            key = aggregation.key.adapt_for_other_apps()
+            value = aggregation.value.adapt_for_other_apps()
+            self._sink = Sink(task, aggregation.late_topic, key, value)
+
+    async def report(self, records: Records, is_late: Sequence[bool]) -> None:
+        """Count the records for which `is_late` is true, and send them unchanged to the late topic, if any."""
+        count_late(self._task, self._operation, records, is_late)
+        if self._sink is not None:
+            await self._sink.process(records.select_where(is_late))
+
+    def count_beside_closed_session(self, time_ms: int, now_ms: int) -> None:
+        """Count a record that is aggregated, but may belong to a session that has closed, and log a warning.
+
+        It is not sent to the late topic: a consumer that adds those records to the results would have it twice.
+        """
+        task = self._task
+        task.counts.add(self._operation, "late")
+        task.counts.warn(
+            ("closed session", self._operation),
+            "A record with the time %s came too late for %s in partition %d. It is aggregated, but a session within its"
+            " gap may have closed. That one stays as it is, so there can be two sessions in place of one. The stream"
+            " time was moved to %s by %s. Fix: %s.",
+            format_time(time_ms),
+            self._operation,
+            task.partition,
+            format_time(now_ms),
+            *_explain(task, now_ms),
+        )

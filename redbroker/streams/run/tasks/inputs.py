@@ -1,0 +1,453 @@
+"""The records that a task has read and not processed, and which of them come next.
+
+A task with several topics processes records in the order of their timestamps. It takes the earliest first record of all
+topics. If a topic has no record here, but more in its log, the task waits for them: one could be earlier.
+
+    orders   3  5  6  │  9      the next run is 3 5 6, because customers continues at 7
+    customers         7  8
+
+The consumer knows where a topic ended at its last fetch, which can be before a record of another topic was written. So
+if results depend on time, a record is taken only after the ends were loaded again (`known_ends`).
+
+Other tasks send to an internal topic, and may be behind. So no record passes the slowest of them
+(`StreamTime.limit_ms`). If their order changes no result, live records do not wait while all tasks upstream keep up.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from bisect import bisect_right
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from heapq import merge
+from itertools import chain, groupby, islice, repeat
+from operator import attrgetter, itemgetter
+from typing import TYPE_CHECKING
+
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.streams.run.timestamps import convert_to_epoch_ms
+from redbroker.streams.state.values.any_value import decode_value
+
+if TYPE_CHECKING:
+    from redbroker.base.types import ConsumerRecord
+    from redbroker.streams.plan.nodes import Source
+    from redbroker.streams.run.operator import Operator
+    from redbroker.streams.state.stream_time import StreamTime
+
+
+log = logging.getLogger(get_earlier_logger_name(__name__))
+
+LIVE_MS = 1_000
+"""Records that are not older than this are live."""
+WAITING_MAX = 250_000
+"""So many records of an internal topic can wait for a slower task. Each KiB of their values counts as another one.
+
+Then the first half does not wait any longer.
+"""
+Run = tuple["Input", Sequence["ConsumerRecord"]]
+"""Some records of one topic, which come one after another."""
+
+
+class Interleaved(list[Run]):
+    """The records of several topics, as one run for each.
+
+    `order` has the input of the first record, the second, …
+    """
+
+    order: Sequence[Input]
+
+    def split_in_time_order(self) -> list[Run]:
+        """Return the records in the order of time, as runs that end wherever the topic changes."""
+        remaining = {task_input: iter(records) for task_input, records in self}
+        runs: list[Run] = []
+        for task_input, turns in groupby(self.order):
+            runs.append((task_input, [next(remaining[task_input]) for _ in turns]))
+        return runs
+
+
+class Input:
+    """One source topic of a task: the records that were read and not processed, in the order of its log.
+
+    offset       the next record to process; None if none was processed yet
+    last_taken   the last record that was taken in the order of the log; None if there is none
+    operator     receives the records
+    one_by_one   each record goes through all operators before the next one (`Subtopology.is_one_by_one`)
+    rank         decides which of two records with equal timestamps comes first: by `Source.precedence`, then by topic
+    turn_times   returns the times by which some next records take turns with those of other topics. The task sets it to
+                 `TimestampGuard.iter_turn_times`
+    """
+
+    __slots__ = (
+        "_in_progress",
+        "_records",
+        "last_taken",
+        "offset",
+        "one_by_one",
+        "operator",
+        "rank",
+        "source",
+        "turn_times",
+    )
+
+    def __init__(self, source: Source, operator: Operator, offset: int | None, one_by_one: bool = False) -> None:
+        self.source = source
+        self.operator = operator
+        self.offset = offset
+        self.last_taken: ConsumerRecord | None = None
+        self.one_by_one = one_by_one
+        self._records: deque[ConsumerRecord] = deque()
+        self._in_progress: Sequence[ConsumerRecord] = ()  # taken, and not done
+        self.turn_times: Callable[[Iterable[ConsumerRecord]], Iterator[int]] = partial(map, self.get_time_ms)
+        self.rank = (*(-part for part in source.precedence), source.topic)
+
+    def __len__(self) -> int:
+        return len(self._records)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether too many records wait for a slower task upstream. Only a `SortedInput` can be full."""
+        return False
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the topic is read again up to where the last commit was, so that the records that are here must wait.
+
+        Only a `SortedInput` does this.
+        """
+        return False
+
+    @property
+    def held_ms(self) -> float:
+        """The earliest stream time of the records that are sorted behind a record with a later time.
+
+        Only a `SortedInput` has such records, so here it is infinite.
+        """
+        return math.inf
+
+    def get_time_ms(self, record: ConsumerRecord) -> int:
+        """Return the time of a record: its timestamp, or what the source's `timestamp=` function finds in its value.
+
+        If that fails, return -1. The record is then the earliest, so it is processed next, and its failure is handled
+        there.
+        """
+        if self.source.timestamp is None:
+            return record.timestamp_ms
+        try:
+            value = decode_value(self.source.value, record.value, record.headers)
+            return convert_to_epoch_ms([self.source.timestamp(value)])[0]
+        except Exception:
+            return -1
+
+    def add(self, records: Sequence[ConsumerRecord]) -> None:
+        """Add records that were read."""
+        self._records.extend(records)
+
+    def get_records_after(self, record: ConsumerRecord, max_count: int) -> list[ConsumerRecord]:
+        """Return up to `max_count` records that follow `record`, among those that are in progress or wait."""
+        later_records: list[ConsumerRecord] = []
+        for records in self._in_progress, self._records:
+            first = bisect_right(records, record.offset, key=attrgetter("offset"))
+            later_records += (records[index] for index in range(first, min(len(records), first + max_count)))
+        return later_records[:max_count]
+
+    @property
+    def remembered_end(self) -> int:
+        """The offset after all records that the task has read, as far as its commits remember them."""
+        return self.offset or 0
+
+    def rewind(self, end: int) -> None:
+        """Forget the offsets from `end` on, because the log has lost their records. No record may have been added."""
+        self.offset = min(self.offset or 0, end)
+
+    def note_log_end(self, log_end: int) -> None:
+        """Note that the log has no records from this offset on, also none beyond its high watermark.
+
+        A failover can lose records. Only a `SortedInput` needs to know, because it may wait for them.
+        """
+
+    def get_first_ms(self) -> int:
+        """Return the time by which the next record is ordered among those of other topics. A record must be waiting."""
+        return next(self.turn_times(self._records))
+
+    def get_first_record(self) -> ConsumerRecord:
+        """Return the next record without taking it. A record must be waiting."""
+        return self._records[0]
+
+    def iter_times_ms(self) -> Iterator[int]:
+        """Iterate over the times by which the waiting records are ordered among those of other topics."""
+        return self.turn_times(self._records)
+
+    def get_latest_ms(self) -> int:
+        """Estimate the latest time of the waiting records cheaply, from the first and the last one."""
+        return max(self.turn_times((self._records[0], self._records[-1])))
+
+    def get_middle_ms(self) -> int:
+        """Return the time of the waiting record in the middle. Only an input that can be full needs this."""
+        raise NotImplementedError
+
+    def count_ready(self, limit_ms: float) -> int:
+        """Return how many records can be taken if those from the time `limit_ms` on must wait for tasks upstream.
+
+        This input takes records in the order of the log, so it counts all of them. Only a `SortedInput` uses the limit.
+        """
+        return len(self._records)
+
+    def take(self, max_count: int, until_ms: float) -> Sequence[ConsumerRecord]:
+        """Remove and return the next records: at least one, at most `max_count`.
+
+        It stops before the first record whose time is after `until_ms`, but the very first record is always taken.
+        """
+        records = self._records
+        count = min(max_count, len(records))
+        if until_ms < math.inf:
+            for index, record in enumerate(islice(records, 1, count), 1):
+                if self.get_time_ms(record) > until_ms:
+                    count = index
+                    break
+        self._in_progress = [records.popleft() for _ in range(count)]
+        self.last_taken = self._in_progress[-1]
+        return self._in_progress
+
+    def mark_done(self, records: Sequence[ConsumerRecord]) -> None:
+        """Move the offset past `records`, the next ones of those that were taken, because they are processed."""
+        self.offset = records[-1].offset + 1
+        if self._in_progress and self._in_progress[-1].offset < self.offset:
+            self._in_progress = ()
+
+    def skip_to(self, end: int) -> None:
+        """Move the offset to `end`, because the log has no records to process before it."""
+        self.offset = end
+
+    def make_offset_exact(self) -> bool:
+        """Move `offset` to the first unprocessed record, and return whether it has changed.
+
+        Here it is always there already. The offset of a `SortedInput` can lag behind, and earlier versions of
+        RedBroker, which read only the offset, would then process records twice.
+        """
+        return False
+
+    def take_overtaken(self) -> Sequence[ConsumerRecord]:
+        """Take the records that wait although later ones of the log are done. Only a `SortedInput` has such records."""
+        return ()
+
+    def encode_order(self) -> str:
+        """Return what a commit must store besides the offset to know which records are processed.
+
+        This input processes records in the order of the log, so the offset is enough, and the string is empty.
+        """
+        return ""
+
+
+class Inputs:
+    """All source topics of a task. It decides which records come next.
+
+    at_end          returns whether all records were read that a topic had at its last fetch
+    read_to         returns the offset up to which a topic was read
+    known_ends      where topics of the application ended when that was last asked. Until a topic is read so far, it is
+                    not at its end. `confirm_ends` sets them; or `Upstream`, with each limit, if the task awaits a topic
+    live_until_ms   until then, live records do not wait, because the tasks upstream had read what was there a moment
+                    ago. `Upstream` sets it again and again. While it cannot, such as in a failover, they wait
+    checkpoint      a moment, and the time of the latest record that was here then. This record stops waiting when the
+                    tasks upstream have sent the results of what was there at that moment
+    """
+
+    def __init__(
+        self,
+        inputs: Sequence[Input],
+        at_end: Callable[[str], bool],
+        time: StreamTime,
+        clock: Callable[[], int],
+        read_to: Callable[[str], int] = lambda topic: -1,
+    ) -> None:
+        self.by_topic = {task_input.source.topic: task_input for task_input in inputs}
+        self._is_fetched = at_end
+        self._read_to = read_to
+        self.known_ends: dict[str, int] = {}
+        self._time = time
+        self._clock = clock
+        self._has_awaited_topic = any(task_input.source.is_awaited for task_input in inputs)
+        self._depends_on_order = any(task_input.source.depends_on_order for task_input in inputs)
+        depends_on_time = any(task_input.source.depends_on_time for task_input in inputs)
+        self.confirms_ends = depends_on_time and len(inputs) > 1 and not self._has_awaited_topic
+        self._confirmed_counts = Counter[Input]()  # how many waiting records were read before `known_ends`
+        self.live_until_ms = -1
+        self.checkpoint: tuple[float, int] = (-math.inf, -1)
+
+    def __len__(self) -> int:
+        return sum(map(len, self.by_topic.values()))
+
+    @property
+    def is_live(self) -> bool:
+        """Whether recent records need not wait: their order does not matter, and the tasks upstream keep up."""
+        return not self._depends_on_order and self._clock() <= self.live_until_ms
+
+    def _at_end(self, topic: str) -> bool:
+        """Return whether all records of a topic were read, as far as is known."""
+        return self._is_fetched(topic) and max(0, self._read_to(topic)) >= self.known_ends.get(topic, 0)
+
+    @property
+    def needs_ends(self) -> bool:
+        """Whether a topic's next record was read after the ends were loaded, so it must wait for `confirm_ends`."""
+        if not self.confirms_ends:
+            return False
+        return any(not self._confirmed_counts[task_input] for task_input in self._get_non_empty())
+
+    def count_waiting(self) -> Counter[Input]:
+        """Return how many records of each topic wait."""
+        return Counter({task_input: len(task_input) for task_input in self.by_topic.values()})
+
+    def confirm_ends(self, counts: Counter[Input], ends: Mapping[str, int]) -> None:
+        """Let the first `counts` records of each topic be taken. They were here before `ends` were loaded."""
+        self._confirmed_counts = counts
+        self.known_ends.update(ends)
+
+    def _count_confirmed(self, task_input: Input) -> int:
+        """Return how many records of a topic need not wait for `confirm_ends`."""
+        return self._confirmed_counts[task_input] if self.confirms_ends else len(task_input)
+
+    def _take(self, task_input: Input, max_count: int, until_ms: float) -> Run:
+        """Take records of one topic as `Input.take` does, but only confirmed ones."""
+        records = task_input.take(min(max_count, self._count_confirmed(task_input)), until_ms)
+        if self.confirms_ends:
+            self._confirmed_counts[task_input] -= len(records)
+        return task_input, records
+
+    @property
+    def next_ms(self) -> float:
+        """The earliest time that the next record can have, also if it is not read yet; infinite if there is none.
+
+        A topic of the application continues at the time of its last record. Unread records of awaited topics do not
+        count, because the limit of the stream time covers them.
+        """
+        next_ms = self.first_ms
+        for topic, task_input in self.by_topic.items():
+            source = task_input.source
+            if source.depends_on_time and not source.is_awaited and not len(task_input) and not self._at_end(topic):
+                last_ms = -1 if task_input.last_taken is None else task_input.get_time_ms(task_input.last_taken)
+                next_ms = min(next_ms, last_ms, self._time.seen_ms)
+        return next_ms
+
+    @property
+    def first_ms(self) -> float:
+        """The time of the next record; infinite if there is none."""
+        first_times_ms = [task_input.get_first_ms() for task_input in self._get_non_empty()]
+        return min(first_times_ms, default=math.inf)
+
+    @property
+    def held_ms(self) -> float:
+        """The earliest stream time of the records that are sorted behind a later one; infinite if there is none.
+
+        A record of an internal topic is sorted like that if it must not pass an earlier record of its sender.
+        """
+        return min(task_input.held_ms for task_input in self.by_topic.values()) if self._has_awaited_topic else math.inf
+
+    @property
+    def latest_ms(self) -> int:
+        """The latest time of the waiting records, which is an estimate for unsorted topics; -1 if there is none."""
+        return max((task_input.get_latest_ms() for task_input in self._get_non_empty()), default=-1)
+
+    def list_first_records(self) -> list[ConsumerRecord]:
+        """Return the next record of each topic that has waiting records."""
+        return [task_input.get_first_record() for task_input in self._get_non_empty()]
+
+    def _get_non_empty(self) -> list[Input]:
+        """Return the inputs that have waiting records."""
+        return [task_input for task_input in self.by_topic.values() if len(task_input)]
+
+    def take_run(self, max_count: int) -> Run | None:
+        """Take the next records in the order of time, at most `max_count`, all of one topic.
+
+        The run ends where another topic has an earlier record. Return None if the task must wait, for records or for
+        tasks upstream.
+        """
+        if len(self.by_topic) == 1 and not self._has_awaited_topic:
+            [only] = self.by_topic.values()
+            return (only, only.take(max_count, until_ms=math.inf)) if len(only) else None
+        if self._must_read or not len(self):
+            return None
+        candidates = [(task_input.get_first_ms(), task_input.rank, task_input) for task_input in self._get_non_empty()]
+        candidates.sort(key=itemgetter(0, 1))  # by time; `rank` decides between equal times
+        time_ms, rank, earliest = candidates[0]
+        until_ms = self._compute_until_ms(time_ms) if self._has_awaited_topic else math.inf
+        if time_ms > until_ms:
+            return None
+        if len(candidates) > 1:
+            second_ms, second_rank, _ = candidates[1]
+            wins_ties = rank < second_rank
+            until_ms = min(until_ms, second_ms if wins_ties else second_ms - 1)
+        return self._take(earliest, max_count, until_ms)
+
+    def take_interleaved(self, max_count: int) -> list[Run]:
+        """Take the next records of all topics in the order of time, at most `max_count`, as one run per topic.
+
+        The result is empty if the task must wait. With records of several topics, it is an `Interleaved`.
+        """
+        inputs = sorted(self._get_non_empty(), key=attrgetter("rank"))
+        if len(inputs) < 2 or self._must_read:
+            run = self.take_run(max_count)
+            return [] if run is None else [run]
+        until_ms = self._compute_until_ms(int(self.first_ms)) if self._has_awaited_topic else math.inf
+        turns_by_input = []  # for each input, an iterator of (time of a record, index of the input)
+        for index, task_input in enumerate(inputs):
+            # If the log of a topic has unread records, the batch must end after its last record here, because the next
+            # one could be earlier than those of other topics. A marker with the index -1 ends the loop below.
+            count = self._count_confirmed(task_input)
+            is_complete = count == len(task_input) and self._at_end(task_input.source.topic)
+            stop_marker = [] if is_complete else [(-1, -1)]
+            turns_by_input.append(chain(zip(islice(task_input.iter_times_ms(), count), repeat(index)), stop_marker))
+        order = []
+        for time_ms, index in islice(merge(*turns_by_input), max_count):
+            if index < 0 or time_ms > until_ms:
+                break
+            order.append(inputs[index])
+        runs = Interleaved()
+        for task_input, count in Counter(order).items():
+            runs.append(self._take(task_input, count, until_ms=math.inf))
+        runs.order = order
+        return runs
+
+    @property
+    def _must_read(self) -> bool:
+        """Whether the task must read more before it takes a record, because the earliest one may not be here yet."""
+        # An input that is catching up reads again what the previous owner of the task had read. It waits even at the
+        # end of its topic, because the high watermark can be lower now than it was for that owner.
+        for topic, task_input in self.by_topic.items():
+            if task_input.is_catching_up:
+                return True
+            is_known = self._count_confirmed(task_input) if len(task_input) else self._at_end(topic)
+            if not is_known:
+                return True
+        return False
+
+    def count_ready(self, task_input: Input) -> int:
+        """Return how many records of a topic need not wait for tasks upstream."""
+        if task_input.is_catching_up:
+            return 0
+        is_live = self.is_live and len(task_input) > 0 and task_input.get_first_ms() >= self._clock() - LIVE_MS
+        return len(task_input) if is_live else task_input.count_ready(self._time.limit_ms)
+
+    def _compute_until_ms(self, next_record_ms: int) -> float:
+        """Return the latest time that a record can have without having to wait for slower tasks upstream.
+
+        That is normally just before the stream time's `limit_ms`. If the next record would have to wait, there are two
+        exceptions. A recent record does not wait while `is_live`: then the result is infinite. The limit stays, so such
+        a record makes no other one late. And if too many records wait, the limit is raised over the first half, with a
+        warning.
+        """
+        time = self._time
+        if next_record_ms >= time.limit_ms:
+            if self.is_live and next_record_ms >= self._clock() - LIVE_MS:
+                return math.inf
+            for task_input in self.by_topic.values():
+                if task_input.is_full:
+                    log.warning(
+                        "%s has %d records that wait for a slower task. They are processed now, so the results of later"
+                        " ones can be different.",
+                        task_input.source.topic,
+                        len(task_input),
+                    )
+                    time.limit_ms = task_input.get_middle_ms() + 1
+                    time.released_ms = time.limit_ms
+        return time.limit_ms - 1

@@ -1,0 +1,82 @@
+"""What the operators of a running task share, and the classes that drive them."""
+
+from __future__ import annotations
+
+from copy import copy
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any
+
+from redbroker.engine.keys import TaskKeys
+from redbroker.streams.run.batch_size import BatchSize
+from redbroker.streams.run.tasks.dead_letters import DeadLetters
+from redbroker.streams.run.tasks.left_out import LeftOut
+from redbroker.streams.run.tasks.left_rows import LEFT_OUT_STORE, LeftOutRows
+from redbroker.streams.state.stores.task_state import TaskState
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.streams.stored_task import StateReads
+    from redbroker.streams.plan.nodes import Subtopology
+    from redbroker.streams.run.counts import Counts
+    from redbroker.streams.run.failures import Failures
+    from redbroker.streams.run.outputs.outputs import Outputs
+    from redbroker.streams.run.tasks.inputs import Inputs
+    from redbroker.streams.state.stream_time import StreamTime
+
+
+@dataclass(eq=False, repr=False, kw_only=True)
+class OperatorContext:
+    """The `TaskContext` of an open task.
+
+    clock_ms    the time of the clock. It stays the same while the task processes a batch, or what is due
+    has_marks   records have headers that only RedBroker may see: `MARKS`
+    inputs      set after the operators are created, because each input has the operator of its topic
+    """
+
+    engine: Engine
+    application_id: str
+    subtopology: Subtopology
+    partition: int
+    failures: Failures
+    state: TaskState
+    reads: StateReads
+    time: StreamTime
+    outputs: Outputs
+    counts: Counts
+    left_out: LeftOut
+    clock_ms: int
+    batch: BatchSize = field(default_factory=BatchSize)
+    has_marks: bool = field(init=False)
+    dead_letters: DeadLetters = field(init=False)
+    inputs: Inputs = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.has_marks = self.failures.continues
+        self.dead_letters = DeadLetters(self, self.failures)
+
+    def find_copy(self, table: str) -> str | None:
+        """Return the store of this task's copy of the table with this node name; None if the task has no copy of it."""
+        for node in self.subtopology.nodes:
+            if node.stores and node.original is not None and node.original.name == table:
+                return node.stores[0]
+        return None
+
+    def open_other_task(self, subtopology: Subtopology) -> OperatorContext:
+        """Return a context whose views read what the task of this partition in a subtopology has committed.
+
+        Its stores remember what they have read, so use it for one read only. They are part of no commit.
+        """
+        prefix = self.engine.settings.key_prefix
+        keys = TaskKeys(prefix, self.application_id, subtopology.name, self.partition, subtopology.stored_as)
+        other = copy(self)
+        other.subtopology = subtopology
+        other.state = TaskState(self.reads, keys, {}, self.time, is_new=False)
+        left_out_rows = LeftOutRows(other.state.get_store(LEFT_OUT_STORE), subtopology)
+        left_out_rows.are_possible = True  # their count is not read yet
+        other.left_out = LeftOut(self.failures, left_out_rows)
+        return other
+
+    def report_failed_timer(self, store: str, key: Any, state: Any, error: Exception) -> None:
+        """Skip a failed timer or make a dead letter of it, as the sources say. Raises if the app must stop."""
+        node = next(node for node in self.subtopology.nodes if store in node.stores)
+        self.dead_letters.report_result(node, key, state, error)

@@ -1,0 +1,391 @@
+"""Reads the stores of a stream application from any process. Nothing is asked of the process that owns a task.
+
+spend = app.query("spend")
+await spend.get("u42")
+async for key, total in spend.items(): ...
+
+Redis has only committed state, so a query never sees half a batch, also while another process takes over a task.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+
+from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error, suggest_similar_name
+from redbroker.base.types import split_into_chunks
+from redbroker.engine.keys import TaskKeys
+from redbroker.engine.streams.applications import Applications
+from redbroker.streams.plan.windows import make_window_end_function
+from redbroker.streams.state.description import PRIVATE, Application, read_application
+from redbroker.streams.state.stores.key_window import decode_windows
+from redbroker.streams.state.stores.store import TIME
+from redbroker.streams.state.values.serdes import BYTES, Serde
+from redbroker.streams.state.values.stored_fields import reminders
+from redbroker.streams.state.values.windowed_key import WindowedKey, get_partitioning_bytes, make_windowed_serde
+from redbroker.wire.partitioner import choose_partition
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.streams.stored_task import StateReads
+    from redbroker.streams.declare.topology import Topology
+
+
+DESCRIPTION_CACHE_S = 5.0
+"""How long the description of an application is used before it is read again."""
+PAGE_KEYS = 1_000
+WINDOWS_MAX = 1_000_000
+END_OF_TIME_MS = 1 << 62
+KINDS = ("values", "states", "windows", "key-windows")
+
+
+class StoreLocation(NamedTuple):
+    """Where a store is in Redis, and how to decode it. `tasks` has the Redis keys of each partition's task.
+
+    `kind` says how the store is laid out:
+
+    values        one value per key, with its timestamp as a prefix
+    states        one value per key, without a timestamp
+    windows       a hash for each window, see window_store.py
+    key-windows   all windows of a key in one value, see key_window.py
+    """
+
+    kind: str
+    key: Serde
+    value: Serde
+    get_window_end: Callable[[int], int]  # returns a window's end for its start; only for the kind `windows`
+    tasks: list[TaskKeys]
+
+    @property
+    def has_windows(self) -> bool:
+        """Whether its keys are windows."""
+        return "windows" in self.kind
+
+    def decode(self, stored: bytes) -> Any:
+        """Decode a stored value, and skip its timestamp prefix. Only the kind `states` has no such prefix."""
+        return self.value.decode(stored if self.kind == "states" else stored[TIME.size :])
+
+
+class Stores:
+    """Finds the stores of one application, by the description that its latest deployment has stored.
+
+    topology    the topology of this process. Stores that it declares are decoded with their declared types, and all
+                others as text, JSON or bytes
+    reads       a stream task passes this, so that its reads are retried while Redis is unreachable
+    on_change   is called with the first description, and with each one that differs from the previous one
+    """
+
+    def __init__(
+        self,
+        engine: Engine,
+        application_id: str,
+        topology: Topology,
+        reads: StateReads | None = None,
+        on_change: Callable[[Application], None] = lambda application: None,
+    ) -> None:
+        self.call = (reads or engine.storage).call
+        self.engine = engine
+        self._application_id = application_id
+        self._topology = topology
+        self._on_change = on_change
+        self._prefix = engine.settings.key_prefix
+        self._applications = Applications(engine.storage, engine.durability, self._prefix)
+        self._serdes = {"text": topology.types.key, "json": topology.types.value, "bytes": BYTES}
+        self._serdes |= {f"windows of {name}": make_windowed_serde(serde) for name, serde in self._serdes.items()}
+        self._application: Application | None = None
+        self._description_json: bytes | None = None
+        self._written_stores: set[str] = set()  # by their names in Redis
+        self._loaded_at_s = 0.0
+
+    async def find(self, name: str) -> StoreLocation:
+        """Return where a store is, and how to decode it.
+
+        Raises RESOURCE_NOT_FOUND if the application has never run, or has no such store for queries, and
+        UNSUPPORTED_VERSION if only a later version can read the store.
+        """
+        application = await self._load_application()
+        stored_names = application.stored_as() | self._topology.stored.stored_as()
+        stored_name = stored_names.get(name, name)
+        # A process that only sends can declare a store before any process runs it. Until then, the store is empty.
+        part = application.part_of(stored_name) or self._topology.stored.part_of(stored_name)
+        if part is None or part.stores[stored_name].kind == PRIVATE:
+            names = [store_name for other_part in application.parts for store_name in other_part.stores]
+            hint = suggest_similar_name(name, names)
+            raise KafkaError(
+                ErrorCode.RESOURCE_NOT_FOUND,
+                f"The application {self._application_id} has no store {name!r} for queries{hint}",
+            )
+        if stored_name not in self._written_stores:
+            self._loaded_at_s = -math.inf  # a deployment can add the store at any moment, in another form
+            reminders.warn(
+                "The latest deployment of %s does not write the store %r, so queries get old values or none."
+                " Fix: query a store that it writes, or deploy a version that has this one",
+                self._application_id,
+                name,
+            )
+        store = part.stores[stored_name]
+        if store.kind not in KINDS or not {store.key, store.value} <= self._serdes.keys():
+            raise make_later_version_error(f"The store {name!r} has an unknown form")
+        # Only the first store of a node can be queried, and `node.format` describes that one.
+        declared_format = next((node.format for node in self._topology.nodes if name in node.stores[:1]), None)
+        key = declared_format.key if declared_format else self._serdes[store.key]
+        value = declared_format.value if declared_format else self._serdes[store.value]
+        # Other kinds never call `get_window_end`, so `int` is only a placeholder.
+        get_window_end = make_window_end_function(store.window) if store.kind == "windows" else int
+        tasks = [
+            TaskKeys(self._prefix, self._application_id, part.name, partition, stored_names)
+            for partition in range(part.partitions or 1)  # 0: its topics do not exist yet
+        ]
+        return StoreLocation(store.kind, key, value, get_window_end, tasks)
+
+    async def _load_application(self) -> Application:
+        """Return the stored description, which is cached for a few seconds. Raises RESOURCE_NOT_FOUND without one."""
+        if self._application is None or time.monotonic() - self._loaded_at_s > DESCRIPTION_CACHE_S:
+            description_json = await self._applications.read(self._application_id)
+            if description_json is None:
+                application_ids = await self._applications.all()
+                hint = suggest_similar_name(
+                    self._application_id, application_ids, ". `redbroker streams list` shows all."
+                )
+                raise KafkaError(
+                    ErrorCode.RESOURCE_NOT_FOUND, f"No stream application {self._application_id!r} has run{hint}"
+                )
+            self._application = read_application(self._application_id, description_json)
+            if description_json != self._description_json:
+                self._on_change(read_application(self._application_id, description_json))  # it may change its copy
+                self._description_json = description_json
+            self._written_stores = {name for operation in self._application.operations() for name in operation.stores}
+            self._loaded_at_s = time.monotonic()
+        return self._application
+
+
+class StoreReads(Protocol):
+    """What a query needs of `Stores`."""
+
+    @property
+    def call(self) -> Callable[..., Awaitable[Any]]: ...
+    async def find(self, name: str) -> StoreLocation: ...
+
+
+class Query:
+    """Reads the committed state of one store from Redis, in any process. `app.query(store)` returns it.
+
+    It can be created before the app has a connection. The keys of windows are `WindowedKey(key, start_ms, end_ms)`, as
+    in the results of the operation.
+
+    A process rereads the partitions and windows of a store every 5 seconds. If you change these after a reset, wait
+    that long before you start the new version. Otherwise running readers can miss keys, or label windows wrongly.
+
+    spend = app.query("spend")
+    total = await spend.get("u42")
+    """
+
+    def __init__(self, stores: Callable[[], StoreReads], store: str) -> None:
+        """`stores` is called with each read, so the app needs no connection yet."""
+        self._get_stores = stores
+        self._store = store
+
+    @property
+    def _stores(self) -> StoreReads:
+        return self._get_stores()
+
+    async def get(self, key: Any) -> Any:
+        """Return the value of a key; None if there is none.
+
+        If the key is not in the partition that Kafka's partitioner selects, all partitions are searched: clients may
+        choose partitions as they like.
+
+        Raises TypeError if the store has windows and the key is no `WindowedKey`, and a KafkaError with
+        RESOURCE_NOT_FOUND if the application has no such store.
+
+        total = await app.query("spend").get("u42")
+        """
+        location = await self._stores.find(self._store)
+        if location.has_windows:
+            if not isinstance(key, WindowedKey):
+                raise TypeError(
+                    f"The store {self._store!r} has windows. Its keys are windows, too: WindowedKey(key, start_ms,"
+                    " end_ms). Fix: use windows(key)."
+                )
+            windows = await self._read_windows(location, key.key, first_ms=key.start_ms, last_ms=key.start_ms)
+            return windows.get(key)
+        field = location.key.encode(key) or b""
+        stored = (await self._read_fields(location, [field])).get(field)
+        return None if stored is None else location.decode(stored)
+
+    async def get_many(self, keys: Iterable[Any]) -> dict[Any, Any]:
+        """Return a dict with the values of some keys, with one request per partition. Missing keys are omitted.
+
+        Raises a KafkaError with RESOURCE_NOT_FOUND if the application has no such store.
+
+        totals = await app.query("spend").get_many(["u42", "u43"])
+        """
+        location = await self._stores.find(self._store)
+        if location.has_windows:
+            windowed_keys = list(keys)
+            values = await asyncio.gather(*map(self.get, windowed_keys))
+            return {key: value for key, value in zip(windowed_keys, values, strict=True) if value is not None}
+        fields = {key: location.key.encode(key) or b"" for key in keys}
+        stored = await self._read_fields(location, fields.values())
+        return {key: location.decode(stored[field]) for key, field in fields.items() if field in stored}
+
+    async def get_each(self, keys: Sequence[Any]) -> list[Any]:
+        """Return a list with the value of each key, in their order; None for a missing key.
+
+        The store must have no windows. A key that occurs twice in `keys` gets two separately decoded values. Raises a
+        KafkaError with RESOURCE_NOT_FOUND if the application has no such store.
+        """
+        location = await self._stores.find(self._store)
+        fields = [None if key is None else (location.key.encode(key) or b"") for key in keys]
+        stored = await self._read_fields(location, [field for field in fields if field is not None])
+        values = [None if field is None else stored.get(field) for field in fields]
+        return [None if value is None else location.decode(value) for value in values]
+
+    async def windows(self, key: Any, first_ms: int = 0, last_ms: int = END_OF_TIME_MS) -> dict[WindowedKey[Any], Any]:
+        """Return the values of a key's windows that start between two times (epoch ms, inclusive), oldest first.
+
+        Raises TypeError if the store has no windows, and a KafkaError with RESOURCE_NOT_FOUND if the application has no
+        such store.
+
+        for window, count in (await app.query("per-minute").windows("u42")).items():
+            print(window.start_ms, count)
+        """
+        location = await self._stores.find(self._store)
+        if not location.has_windows:
+            raise TypeError(f"The store {self._store!r} has no windows. Fix: use get().")
+        return await self._read_windows(location, key, first_ms, last_ms)
+
+    async def items(self) -> AsyncIterator[tuple[Any, Any]]:
+        """Iterate over all (key, value) pairs of the store, in any order. It reads about 1,000 at a time.
+
+        Changes during the iteration may be seen or not. If a store grows meanwhile, a key can appear twice. Raises a
+        KafkaError with RESOURCE_NOT_FOUND if the application has no such store.
+
+        async for user, total in app.query("spend").items():
+            print(user, total)
+        """
+        location = await self._stores.find(self._store)
+        for task in location.tasks:
+            if location.kind == "windows":  # one hash per window, with a field per key
+                for start_ms in await self._load_window_starts(task, first_ms=0, last_ms=END_OF_TIME_MS):
+                    async for field, stored in self._scan(task.window(self._store, start_ms)):
+                        key = WindowedKey(location.key.decode(field), start_ms, location.get_window_end(start_ms))
+                        yield key, location.decode(stored)
+            elif location.kind == "key-windows":  # one hash, whose values each have all windows of a key
+                async for field, stored in self._scan(task.store(self._store)):
+                    key = location.key.decode(field)
+                    for window in decode_windows(stored):
+                        yield WindowedKey(key, window.start_ms, window.end_ms), location.value.decode(window.data)
+            else:
+                async for field, stored in self._scan(task.store(self._store)):
+                    yield location.key.decode(field), location.decode(stored)
+
+    # --- values --------------------------------------------------------------------------------------------------
+
+    async def _scan(self, redis_key: bytes) -> AsyncIterator[tuple[bytes, bytes]]:
+        """Yield all fields and values of a Redis hash, page by page."""
+        cursor = b"0"
+        while True:
+            cursor, page = await self._stores.call(redis_key, "HSCAN", redis_key, cursor, "COUNT", PAGE_KEYS)
+            for field, value in zip(page[::2], page[1::2], strict=True):
+                yield field, value
+            if cursor == b"0":
+                return
+
+    async def _read_fields(self, location: StoreLocation, fields: Iterable[bytes]) -> dict[bytes, bytes]:
+        """Return the stored value of each of these hash fields (encoded keys) that exists in the store.
+
+        Each field is first read in the partition that Kafka's partitioner selects. Fields that are missing there are
+        searched in all other partitions, because producers may choose partitions as they like.
+        """
+        partition_count = len(location.tasks)
+        fields_by_partition: list[list[bytes]] = [[] for _ in location.tasks]
+        unique_fields = dict.fromkeys(fields)
+        for field in unique_fields:
+            partition = choose_partition(get_partitioning_bytes(field), partition_count)
+            fields_by_partition[partition].append(field)
+        stored = await self._read_from_partitions(location, fields_by_partition)
+        missing = unique_fields.keys() - stored.keys()
+        if missing and partition_count > 1:
+            untried_by_partition = [list(missing.difference(tried)) for tried in fields_by_partition]
+            stored |= await self._read_from_partitions(location, untried_by_partition)
+        return stored
+
+    async def _read_from_partitions(
+        self, location: StoreLocation, fields_by_partition: list[list[bytes]]
+    ) -> dict[bytes, bytes]:
+        """Read the given fields in each partition concurrently, and return the values that exist, by field."""
+        requests = []
+        for task, fields in zip(location.tasks, fields_by_partition, strict=True):
+            if fields:
+                requests.append((task.store(self._store), fields))
+        replies = await asyncio.gather(*(self._stores.call(key, "HMGET", key, *fields) for key, fields in requests))
+        stored: dict[bytes, bytes] = {}
+        for (_, fields), reply in zip(requests, replies, strict=True):
+            stored |= {field: value for field, value in zip(fields, reply, strict=True) if value is not None}
+        return stored
+
+    # --- windows -------------------------------------------------------------------------------------------------
+
+    async def _read_windows(
+        self, location: StoreLocation, key: Any, first_ms: int, last_ms: int
+    ) -> dict[WindowedKey[Any], Any]:
+        """Return the decoded values of a key's windows that start between two times.
+
+        If the partition that the key belongs to has none, all others are searched.
+        """
+        field = location.key.encode(key) or b""
+        decode = location.value.decode
+        if location.kind == "key-windows":  # one stored value has all windows of the key
+            stored = (await self._read_fields(location, [field])).get(field)
+            return {
+                WindowedKey(key, window.start_ms, window.end_ms): decode(window.data)
+                for window in decode_windows(stored)
+                if first_ms <= window.start_ms <= last_ms
+            }
+        # Otherwise each window is a hash of its own, with a field per key.
+        expected_task = location.tasks[choose_partition(get_partitioning_bytes(field), len(location.tasks))]
+        values = await self._read_task_windows(expected_task, field, first_ms, last_ms)
+        if not values:
+            other_tasks = [task for task in location.tasks if task is not expected_task]
+            reads = [self._read_task_windows(task, field, first_ms, last_ms) for task in other_tasks]
+            for task_values in await asyncio.gather(*reads):
+                values |= task_values
+        return {
+            WindowedKey(key, start_ms, location.get_window_end(start_ms)): decode(value)
+            for start_ms, value in values.items()
+        }
+
+    async def _read_task_windows(self, task: TaskKeys, field: bytes, first_ms: int, last_ms: int) -> dict[int, bytes]:
+        """Return the encoded values of one key (`field`) in the windows of one task, by the start of the window.
+
+        Only windows that start from `first_ms` to `last_ms` are read. The values lose their timestamp prefix.
+        """
+        values: dict[int, bytes] = {}
+        for starts in split_into_chunks(await self._load_window_starts(task, first_ms, last_ms), PAGE_KEYS):
+            redis_keys = [task.window(self._store, start_ms) for start_ms in starts]
+            replies = await asyncio.gather(
+                *(self._stores.call(redis_key, "HGET", redis_key, field) for redis_key in redis_keys)
+            )
+            values |= {
+                start: value[TIME.size :] for start, value in zip(starts, replies, strict=True) if value is not None
+            }
+        return values
+
+    async def _load_window_starts(self, task: TaskKeys, first_ms: int, last_ms: int) -> list[int]:
+        """Return the starts of a task's time windows, from `first_ms` to `last_ms`.
+
+        The store has a timer for each window: a member of a sorted set, whose name is the window's start. If both times
+        are equal, that time is returned without a request, whether or not such a window exists.
+        """
+        if first_ms == last_ms:
+            return [first_ms]
+        timers_key = task.timers(self._store)
+        reply = await self._stores.call(
+            timers_key, "ZRANGEBYSCORE", timers_key, "-inf", "+inf", "WITHSCORES", "LIMIT", 0, WINDOWS_MAX
+        )
+        members = reply[::2]  # members and scores alternate
+        return [start_ms for start_ms in map(int, members) if first_ms <= start_ms <= last_ms]

@@ -1,0 +1,62 @@
+"""Timers are due in order and once, although most of them are only in Redis."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from redbroker.engine import Engine
+from redbroker.engine.keys import TaskKeys
+from redbroker.engine.streams.stored_task import Changes, StateReads, StoredTask
+from redbroker.settings.config import Settings
+from redbroker.streams.state.stores import timers as module
+from redbroker.streams.state.stores.timers import Timers
+from tests.support.servers import Server
+
+
+@pytest.mark.parametrize("seed", range(8))
+async def test_as_a_dictionary(valkey: Server, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(module, "FIRST_READ_COUNT", 2)
+    monkeypatch.setattr(module, "CACHED_TIMERS_MAX", 8)
+    dice = random.Random(seed)
+    model = dict[bytes, int]()
+    now_ms = 0
+    keys = TaskKeys("rb", "test", "in", 0)
+    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+        stored = StoredTask(engine.storage, engine.durability, keys, 1_000)
+        await stored.take("test", 1)
+
+        def opened(*, is_new: bool = False) -> Timers:
+            reads = StateReads(engine.storage, keys, lambda values: False)
+            return Timers(reads, keys.timers("t"), is_new=is_new)
+
+        timers = opened(is_new=True)
+        for _ in range(150):
+            before = dict(model)
+            for _ in range(dice.randrange(12)):
+                member = b"%d" % dice.randrange(60)
+                if dice.random() < 0.2:
+                    model.pop(member, None)
+                    timers.put(member, None)
+                else:
+                    model[member] = now_ms + dice.choice([1, 5, 5, 5, 5, 30])  # many have the same time
+                    timers.put(member, model[member])
+            if dice.random() < 0.2:
+                timers.roll_back()
+                model = before
+                continue
+            now_ms += dice.choice([0, 0, 1, 4, 10])
+            most = dice.choice([1, 3, 100])
+            due = sorted((time_ms, member) for member, time_ms in model.items() if time_ms <= now_ms)[:most]
+            assert await timers.pop_due(now_ms, most) == due
+            for _, member in due:
+                del model[member]
+            timers.accept()
+            if dice.random() < 0.5:
+                changes = Changes()
+                timers.save(changes)
+                await stored.commit(changes)
+                timers.saved()
+                if dice.random() < 0.2:
+                    timers = opened()  # another process takes the task
