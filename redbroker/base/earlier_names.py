@@ -90,7 +90,7 @@ MOVED: Mapping[str, str] = {
     "streams.run.operators.window_tombstones": "streams.operators.window_tombstones",
     "streams.run.outputs.delivery": "streams.delivery",
     "streams.run.tasks.inputs": "streams.inputs",
-    "streams.run.tasks.partitioners": "streams.tasks.partitioners",
+    "streams.advice.partitioners": "streams.tasks.partitioners",
     "streams.run.tasks.purge": "streams.purge",
     "streams.run.tasks.sizes": "streams.sizes",
     "streams.run.tasks.upstream": "streams.upstream",

@@ -124,7 +124,7 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           commit     number of the last commit       time       stream time
                           producer   producer id of the outputs
                           seen       largest time of a record        cause      "<time> <the record that has it>"
-                          partitioner              which explains its keys, see streams/tasks/partitioners.py
+                          partitioner              which explains its keys, see streams/advice/partitioners.py
                           due        stream time of its next delayed results for an internal topic
                           wanted     time of a record that waits for the delayed results of other tasks
                           held <topic>             "<commit> <due> <delay>" of the results that it holds back for an

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.streams.advice.key_forms import KeyFormCheck
 from redbroker.streams.declare.flow import K, V
 from redbroker.streams.run.functions import call_for_each_row
-from redbroker.streams.run.operators.key_forms import KeyFormCheck
 from redbroker.streams.state.query import Query, Stores
 from redbroker.streams.state.stores.view import RowLookup
 

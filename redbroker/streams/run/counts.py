@@ -2,22 +2,19 @@
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Hashable
 from typing import TYPE_CHECKING
 
 import orjson
 
-from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.folded_log import RateLimitedLog
 
 if TYPE_CHECKING:
+    from redbroker.base.advice import Finding
     from redbroker.engine.streams.stored_task import Changes
     from redbroker.streams.state.records import Records
 
-
-log = logging.getLogger(get_earlier_logger_name(__name__))
 
 COMMITS = "", "commits"
 """The key under which commits are counted. They belong to no operation, so that name is empty."""
@@ -50,8 +47,8 @@ class Counts:
         self._dropped: Counter[tuple[str, str]] = Counter()  # includes what earlier owners of the task have dropped
         self._task_key = b""
         self._has_unsaved_dropped = False
-        self._warnings: dict[Hashable, tuple[str, tuple[object, ...]]] = {}  # of the batch
-        self._log = RateLimitedLog(log)
+        self._warnings: dict[Hashable, Finding] = {}  # of the batch
+        self._logs: dict[str, RateLimitedLog] = {}
 
     def begin(self, task_key: bytes, dropped: bytes | None) -> None:
         """Continue with the counts of dropped records that the task's last commit has stored.
@@ -65,12 +62,12 @@ class Counts:
         """Count records of the current batch. They are added to `total` only if the batch succeeds."""
         self._batch_counts[operation, event] += count
 
-    def warn(self, category: Hashable, message: str, *arguments: object) -> None:
+    def warn(self, category: Hashable, finding: Finding) -> None:
         """Keep a warning until the current batch has succeeded, and log it then.
 
         Only the first warning of each `category` in a batch is kept.
         """
-        self._warnings.setdefault(category, (message, arguments))
+        self._warnings.setdefault(category, finding)
 
     def skip_incomplete(
         self, operation: str, records: Records, *, needs_key: bool = True, needs_value: bool = False
@@ -96,8 +93,8 @@ class Counts:
             if count and event in DROPPED:
                 self._dropped[operation, event] += count
                 self._has_unsaved_dropped = True
-        for category, (message, arguments) in self._warnings.items():
-            self._log.add(category, logging.WARNING, message, *arguments)
+        for category, finding in self._warnings.items():
+            finding.log_limited(self._logs, category)
         self._batch_counts.clear()
         self._warnings.clear()
 

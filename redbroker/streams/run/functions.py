@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import logging
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -13,13 +12,17 @@ from types import NoneType, UnionType
 from typing import Annotated, Any, Protocol, TypeVar, Union, get_args, get_origin
 
 from redbroker.base.callables import resolve_signature
-from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.own_code import mark_as_own
+from redbroker.streams.advice.functions import (
+    CHANGED_WITHOUT_RETURN,
+    ON_TIMER_NEVER_RUNS,
+    check_is_one_value,
+    check_runs_at_once,
+    describe_function,
+)
 from redbroker.streams.plan.nodes import build_topology_error
 from redbroker.streams.state.records import Records
-from redbroker.streams.state.values.first_result import FirstResultCheck, describe_function
-
-log = logging.getLogger(get_earlier_logger_name(__name__))
+from redbroker.streams.state.values.first_result import FirstResultCheck
 
 IMMUTABLE_TYPES = frozenset((int, float, str, bool, bytes, type(None)))
 """Functions cannot change such values."""
@@ -75,7 +78,7 @@ def adapt_to_key(
         )
     if allow_async:
         return function if has_key else lambda key, *arguments: function(*arguments)
-    check = FirstResultCheck(function, allow_generator=allow_generator)
+    check = FirstResultCheck(function, check_runs_at_once if allow_generator else check_is_one_value)
     # These run for each record, and are faster without *arguments.
     if extra_arguments and has_key:
         return check.call_with_three
@@ -118,7 +121,7 @@ def warn_if_changed(function: Callable[..., Any], key: Any, repr_before: str, va
     if repr_before == repr(value):
         return False
     location = describe_function(function)
-    log.warning("%s has changed the value of %r and returned None. Fix: return the value.", location, key)
+    CHANGED_WITHOUT_RETURN.about(function=location, key=key).log()
     return True
 
 
@@ -173,7 +176,7 @@ def adapt_to_batch(function: Callable[..., Any], *, allow_generator: bool = Fals
     Raises STREAMS_INVALID_TOPOLOGY unless it takes a value, or a key and a value.
     """
     adapt_to_key(function, allow_generator=allow_generator)  # only checks the function
-    check = FirstResultCheck(function, allow_generator=allow_generator)
+    check = FirstResultCheck(function, check_runs_at_once if allow_generator else check_is_one_value)
     if takes_key(function):
         return lambda records: map(check.call, records.keys, records.values)
     return lambda records: map(check.call, records.values)
@@ -185,12 +188,9 @@ def adapt_on_timer(on_timer: Callable[[Any, Any], Any] | None) -> Callable[[Any,
         return None
     kinds = inspect.iscoroutinefunction, inspect.isasyncgenfunction, inspect.isgeneratorfunction
     if any(is_kind(on_timer) for is_kind in kinds):
-        log.warning(
-            "on_timer=%s is async or has a yield, so its code never runs. Fix: use a plain function, and ctx.forward",
-            getattr(on_timer, "__name__", on_timer),
-        )
+        ON_TIMER_NEVER_RUNS.about(function=getattr(on_timer, "__name__", on_timer)).log()
         return on_timer
-    return FirstResultCheck(on_timer).call_with_two
+    return FirstResultCheck(on_timer, check_is_one_value).call_with_two
 
 
 class CallGuard(Protocol):

@@ -6,14 +6,13 @@ not declared that it takes None, the record goes around it to a table that follo
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from pydantic import ValidationError
 
-from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.streams.advice.functions import CANNOT_TAKE_NONE
 from redbroker.streams.run.functions import STOP_ITERATION_MESSAGE, declares_none
 from redbroker.streams.state.values.any_value import ANY
 
@@ -24,7 +23,6 @@ if TYPE_CHECKING:
     from redbroker.streams.run.counts import Counts
     from redbroker.streams.state.records import Records
 
-log = logging.getLogger(get_earlier_logger_name(__name__))
 
 NONE_ERRORS = TypeError, AttributeError, ValidationError
 """What code raises if it gets None instead of a value. Any other error, such as a timeout, is a real failure."""
@@ -57,11 +55,7 @@ class NoneRule:
         if self._has_warned:
             return
         self._has_warned = True
-        log.warning(
-            "The function of %s cannot take None, so records without a value are dropped and counted there. Fix: if"
-            " they matter, handle None in the function; if not, filter them out before it.",
-            node.name,
-        )
+        CANNOT_TAKE_NONE.about(operation=node.name).log()
 
 
 class NoneGuard:

@@ -15,6 +15,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
+from redbroker.base.advice import Advice
 from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error, suggest_similar_name
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import TaskKeys
@@ -24,7 +25,6 @@ from redbroker.streams.state.description import PRIVATE, Application, read_appli
 from redbroker.streams.state.stores.key_window import decode_windows
 from redbroker.streams.state.stores.store import TIME
 from redbroker.streams.state.values.serdes import BYTES, Serde
-from redbroker.streams.state.values.stored_fields import reminders
 from redbroker.streams.state.values.windowed_key import WindowedKey, get_partitioning_bytes, make_windowed_serde
 from redbroker.wire.partitioner import choose_partition
 
@@ -40,6 +40,12 @@ PAGE_KEYS = 1_000
 WINDOWS_MAX = 1_000_000
 END_OF_TIME_MS = 1 << 62
 KINDS = ("values", "states", "windows", "key-windows")
+
+STORE_NOT_WRITTEN = Advice(
+    "redbroker.streams.continuation",
+    "The latest deployment of {application} does not write the store {store!r}, so queries get old values or none.",
+    fix="query a store that it writes, or deploy a version that has this one",
+)
 
 
 class StoreLocation(NamedTuple):
@@ -120,12 +126,7 @@ class Stores:
             )
         if stored_name not in self._written_stores:
             self._loaded_at_s = -math.inf  # a deployment can add the store at any moment, in another form
-            reminders.warn(
-                "The latest deployment of %s does not write the store %r, so queries get old values or none."
-                " Fix: query a store that it writes, or deploy a version that has this one",
-                self._application_id,
-                name,
-            )
+            STORE_NOT_WRITTEN.about(application=self._application_id, store=name).remind()
         store = part.stores[stored_name]
         if store.kind not in KINDS or not {store.key, store.value} <= self._serdes.keys():
             raise make_later_version_error(f"The store {name!r} has an unknown form")

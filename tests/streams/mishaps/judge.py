@@ -19,7 +19,7 @@ from typing import Any
 
 import orjson
 
-from redbroker.streams.run.timestamps import format_time
+from redbroker.streams.state.timestamps import format_time
 from redbroker.wire.records import Record
 from tests.streams.mishaps.cases import BEHIND, FAR_AHEAD, UNREADABLE, Case
 from tests.streams.mishaps.parts import ALONE, STREAMS, Groups, Join, Lookup, Part, Rows, Written

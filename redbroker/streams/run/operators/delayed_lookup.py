@@ -12,10 +12,10 @@ from redbroker.streams.state.records import Records
 from redbroker.streams.state.stores.store import TIME
 
 if TYPE_CHECKING:
+    from redbroker.streams.advice.missed_changes import MissedChanges
     from redbroker.streams.plan.joins import Joiner
     from redbroker.streams.plan.lookups import TableStore
     from redbroker.streams.run.context import TaskContext
-    from redbroker.streams.run.operators.missed_changes import MissedChanges
     from redbroker.streams.state.records import Headers, Row
     from redbroker.streams.state.stores.view import RowLookup
     from redbroker.streams.state.values.serdes import Serde

@@ -34,9 +34,9 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import orjson
 
 from redbroker.base.types import TopicPartition
+from redbroker.streams.advice.key_forms import KeyFormCheck
 from redbroker.streams.run.functions import copy_if_mutable
 from redbroker.streams.run.operator import Operator
-from redbroker.streams.run.operators.key_forms import KeyFormCheck
 from redbroker.streams.run.operators.sink import Sink
 from redbroker.streams.state.records import Records
 from redbroker.streams.state.values.serdes import Serde

@@ -6,10 +6,11 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.units import format_count
+from redbroker.streams.advice.times import BESIDE_CLOSED_SESSION, LATE_RECORDS
 from redbroker.streams.run.operators.sink import Sink
-from redbroker.streams.run.timestamps import format_time
 from redbroker.streams.state.records import Records
 from redbroker.streams.state.stream_time import IDLE_CAUSE
+from redbroker.streams.state.timestamps import format_time
 
 if TYPE_CHECKING:
     from redbroker.streams.run.context import TaskContext
@@ -36,17 +37,17 @@ def count_late(
     late_count = sum(is_late)
     now_ms = records.now_ms[first_index]
     task.counts.add(operation, "late", late_count)
-    task.counts.warn(
-        ("late", operation),
-        "%s came too late for %s in partition %d. The first has the time %s, and the stream time was moved to %s by %s."
-        " Fix: %s.",
-        format_count(late_count, noun),
-        operation,
-        task.partition,
-        format_time(records.times_ms[first_index]),
-        format_time(now_ms),
-        *_explain(task, now_ms, argument),
+    cause, fix = _explain(task, now_ms, argument)
+    finding = LATE_RECORDS.about(
+        records=format_count(late_count, noun),
+        operation=operation,
+        partition=task.partition,
+        time=format_time(records.times_ms[first_index]),
+        stream_time=format_time(now_ms),
+        cause=cause,
+        fix=fix,
     )
+    task.counts.warn(("late", operation), finding)
 
 
 def _explain(task: TaskContext, now_ms: int, argument: str = "grace=") -> tuple[str, str]:
@@ -87,14 +88,13 @@ class LateRecords:
         """
         task = self._task
         task.counts.add(self._operation, "late")
-        task.counts.warn(
-            ("closed session", self._operation),
-            "A record with the time %s came too late for %s in partition %d. It is aggregated, but a session within its"
-            " gap may have closed. That one stays as it is, so there can be two sessions in place of one. The stream"
-            " time was moved to %s by %s. Fix: %s.",
-            format_time(time_ms),
-            self._operation,
-            task.partition,
-            format_time(now_ms),
-            *_explain(task, now_ms),
+        cause, fix = _explain(task, now_ms)
+        finding = BESIDE_CLOSED_SESSION.about(
+            time=format_time(time_ms),
+            operation=self._operation,
+            partition=task.partition,
+            stream_time=format_time(now_ms),
+            cause=cause,
+            fix=fix,
         )
+        task.counts.warn(("closed session", self._operation), finding)

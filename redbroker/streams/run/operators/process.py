@@ -10,11 +10,11 @@ from collections.abc import Callable
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
+from redbroker.streams.advice.functions import NO_ON_TIMER, TIMER_IN_1970
 from redbroker.streams.run.functions import copy_if_mutable, treat_cancel_as_failure
 from redbroker.streams.run.operator import Operator
 from redbroker.streams.state.marks import remove_marks
 from redbroker.streams.state.records import Records
-from redbroker.streams.state.values.stored_fields import reminders
 
 if TYPE_CHECKING:
     from redbroker.streams.run.context import TaskContext
@@ -36,7 +36,6 @@ LATEST_MS = 1 << 52
 DURATION_MAX_MS = 366 * 86_400_000
 REAL_TIME_MIN_MS = 1_000_000_000_000
 """A timer in 1970 is taken for a duration if it is set after this time, in 2001. Tests often have smaller times."""
-NO_ON_TIMER = "%s has a timer, but has no on_timer, so nothing happens when it is due. Fix: process(…, on_timer=…)"
 
 
 class KeyContext:
@@ -251,7 +250,7 @@ class Process(Operator):
                     with treat_cancel_as_failure():
                         self._on_timer(key, ctx)
                 else:  # an earlier version of the app can have set the timer
-                    reminders.warn(NO_ON_TIMER, self._name)
+                    NO_ON_TIMER.about(operation=self._name).remind()
                 # Only a new timer of the same kind, by the clock or by the stream time, can be compared with this one.
                 next_timer_ms = None
                 if ctx.timer is not None and ctx.is_by_clock == is_by_clock:
@@ -322,7 +321,7 @@ class Process(Operator):
             return
         [due_ms] = ctx.timer  # None if it was cancelled; putting None deletes a timer
         if self._on_timer is None and due_ms is not None:
-            reminders.warn(NO_ON_TIMER, self._name)
+            NO_ON_TIMER.about(operation=self._name).remind()
         if due_ms is not None and due_ms <= DURATION_MAX_MS:
             self._warn_if_duration(ctx, due_ms)
         if ctx.is_by_clock:
@@ -339,10 +338,6 @@ class Process(Operator):
         current_ms = ctx.clock_ms if ctx.is_by_clock else ctx.timestamp_ms
         if current_ms >= REAL_TIME_MIN_MS and not self._has_warned_of_duration:
             self._has_warned_of_duration = True
-            reminders.warn(
-                "%s sets a timer to %d, a time in 1970, so it is due at once. Fix: for a duration, pass ctx.%s + %d",
-                self._name,
-                due_ms,
-                "clock_ms" if ctx.is_by_clock else "timestamp_ms",
-                due_ms,
-            )
+            TIMER_IN_1970.about(
+                operation=self._name, due_ms=due_ms, now="clock_ms" if ctx.is_by_clock else "timestamp_ms"
+            ).remind()

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import KafkaError
 from redbroker.engine.metadata.topic import check_name
 from redbroker.engine.streams.stored_task import StateError
+from redbroker.streams.advice.key_forms import EqualKeysCheck
 from redbroker.streams.run.operator import Operator
-from redbroker.streams.run.operators.key_forms import EqualKeysCheck
 from redbroker.streams.state.marks import remove_marks
 from redbroker.streams.state.stream_time import add_time_headers
 from redbroker.streams.state.values.any_value import mark_plain_text

@@ -7,16 +7,17 @@ from itertools import compress
 from operator import lt, or_
 from typing import TYPE_CHECKING, Any
 
+from redbroker.streams.advice.times import ROW_NOT_KEPT
 from redbroker.streams.run.functions import call_for_each_row
 from redbroker.streams.run.operator import Operator
 from redbroker.streams.run.operators.late import count_late
-from redbroker.streams.run.timestamps import format_time
+from redbroker.streams.state.timestamps import format_time
 
 if TYPE_CHECKING:
+    from redbroker.streams.advice.missed_changes import MissedChanges
     from redbroker.streams.plan.joins import Joiner
     from redbroker.streams.plan.lookups import TableStore
     from redbroker.streams.run.context import TaskContext
-    from redbroker.streams.run.operators.missed_changes import MissedChanges
     from redbroker.streams.state.records import Records
     from redbroker.streams.state.stores.view import RowLookup
 
@@ -151,11 +152,5 @@ class TableLookup(Operator):
         if self._has_warned:  # a table that was loaded before old records of the stream makes all of them late
             return
         self._has_warned = True
-        self._counts.warn(
-            ("late", self._name),
-            "A record with the time %s came too late for %s: its row had changed, and the row of its time was not kept."
-            " Such records are joined with what the table has, and counted as late. Fix: keep earlier rows for longer,"
-            " with app.table(…, history=…) and without ttl=.",
-            format_time(records.times_ms[is_late.index(True)]),
-            self._name,
-        )
+        finding = ROW_NOT_KEPT.about(time=format_time(records.times_ms[is_late.index(True)]), lookup=self._name)
+        self._counts.warn(("late", self._name), finding)

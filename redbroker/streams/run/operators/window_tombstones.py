@@ -9,10 +9,10 @@ The annotation of the value in the application's function decides:
 
 from __future__ import annotations
 
-import logging
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.advice import Advice
+from redbroker.streams.advice.functions import WINDOWS_PASS_NONE, WINDOWS_SKIP_NONE
 from redbroker.streams.run.functions import copy_if_mutable
 from redbroker.streams.run.tombstones import NONE_ERRORS
 
@@ -22,18 +22,9 @@ if TYPE_CHECKING:
     from redbroker.streams.run.counts import Counts
     from redbroker.streams.state.records import Records
 
-log = logging.getLogger(get_earlier_logger_name(__name__))
 
 REFUSED = object()
 """Stands for the result of a function that cannot take a tombstone."""
-SKIPPED_WARNING = (
-    "The windows of %s skip records without a value, and count them as dropped. Fix: if they matter, give them a value"
-    " with map(), or use a function whose value is annotated as `X | None`; if not, filter them out before it."
-)
-PASSED_WARNING = (
-    "The windows of %s pass records without a value to their function, although other aggregations skip them. Fix: to"
-    " keep that, annotate the function's value as `X | None`; to skip them, annotate it as `X`, or filter them out."
-)
 
 
 class WindowTombstones:
@@ -46,7 +37,7 @@ class WindowTombstones:
         self._operation = operation
         self._update = update
         self._takes_none = takes_none
-        self._logged_warnings: set[str] = set()
+        self._logged_warnings: set[Advice] = set()
 
     def skip_incomplete(self, records: Records, counts: Counts) -> Records:
         """Return the records that the function gets, and count the others as skipped."""
@@ -54,7 +45,7 @@ class WindowTombstones:
         if needs_value and None in records.values:
             rows = zip(records.keys, records.values, strict=True)
             if any(key is not None and value is None for key, value in rows):
-                self._warn_once(SKIPPED_WARNING)
+                self._warn_once(WINDOWS_SKIP_NONE)
         return counts.skip_incomplete(self._operation, records, needs_value=needs_value)
 
     def offer(self, key: Any, aggregate: Any) -> Any:
@@ -68,13 +59,13 @@ class WindowTombstones:
             # The function may change the aggregate before it fails.
             next_aggregate = self._update(key, None, copy_if_mutable(aggregate))
         except NONE_ERRORS:
-            self._warn_once(SKIPPED_WARNING)
+            self._warn_once(WINDOWS_SKIP_NONE)
             return REFUSED
         if aggregate is not None or next_aggregate is not None:  # `reduce` calls no function for the first value
-            self._warn_once(PASSED_WARNING)
+            self._warn_once(WINDOWS_PASS_NONE)
         return next_aggregate
 
-    def _warn_once(self, message: str) -> None:
-        if message not in self._logged_warnings:
-            self._logged_warnings.add(message)
-            log.warning(message, self._operation)
+    def _warn_once(self, advice: Advice) -> None:
+        if advice not in self._logged_warnings:
+            self._logged_warnings.add(advice)
+            advice.about(operation=self._operation).log()

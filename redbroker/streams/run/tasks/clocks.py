@@ -15,7 +15,8 @@ from statistics import median_high
 from typing import TYPE_CHECKING
 
 from redbroker.base.types import format_record_position
-from redbroker.streams.run.timestamps import format_time
+from redbroker.streams.advice.times import TIME_AHEAD, UNTIMED_DELETION
+from redbroker.streams.state.timestamps import format_time
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
@@ -62,12 +63,10 @@ class TimestampGuard:
         """Warn that `timestamp=` has no time for a tombstone of these runs, if a result can depend on that time."""
         source = next(task_input.source for task_input, _ in runs if task_input.source.topic == tombstone.topic)
         if source.is_table and source.depends_on_time:
-            self._counts.warn(
-                ("untimed", tombstone.topic),
-                "%s deletes its key, but timestamp= has no time for None. So it gets the stream time, and records near"
-                " it may see the wrong row. Fix: if that matters, omit timestamp=, and send each record with its time.",
-                format_record_position(tombstone.topic, tombstone.partition, tombstone.offset),
+            finding = UNTIMED_DELETION.about(
+                record=format_record_position(tombstone.topic, tombstone.partition, tombstone.offset)
             )
+            self._counts.warn(("untimed", tombstone.topic), finding)
 
     def compute_effective_times(
         self, runs: Sequence[Run], records: Sequence[ConsumerRecord], times_ms: Sequence[int], seen_ms: int
@@ -174,15 +173,13 @@ class TimestampGuard:
         if self._expects_future or not is_suspicious:
             return time_ms
         is_ignored = is_wrong and self._is_shared
-        self._counts.warn(
-            ("ahead", record.topic, is_ignored),
-            "%s has the time %s, but was written by %s. %s Fix: correct the clock of its producer, or raise"
-            " timestamp_after_max_ms if the time is right. In a test, call advance first.",
-            format_record_position(record.topic, record.partition, record.offset),
-            format_time(time_ms),
-            format_time(written_ms),
-            "It counts, but closes no windows." if is_ignored else "It can make the records after it late.",
+        finding = TIME_AHEAD.about(
+            record=format_record_position(record.topic, record.partition, record.offset),
+            time=format_time(time_ms),
+            written=format_time(written_ms),
+            effect="It counts, but closes no windows." if is_ignored else "It can make the records after it late.",
         )
+        self._counts.warn(("ahead", record.topic, is_ignored), finding)
         if not is_ignored:
             return time_ms
         self._all_wrong_since_ms = self._all_wrong_since_ms or written_ms

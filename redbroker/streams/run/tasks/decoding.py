@@ -8,11 +8,12 @@ from contextlib import suppress
 from itertools import groupby, repeat
 from typing import TYPE_CHECKING, Any
 
+from redbroker.streams.advice.times import warn_of_unlikely_times
 from redbroker.streams.run.functions import STOP_ITERATION_MESSAGE, call_for_each_row
-from redbroker.streams.run.timestamps import convert_to_epoch_ms, warn_of_unlikely_times
 from redbroker.streams.run.tombstones import NONE_ERRORS
 from redbroker.streams.state.records import Headers, Records
 from redbroker.streams.state.stream_time import remove_internal_headers
+from redbroker.streams.state.timestamps import convert_to_epoch_ms
 from redbroker.streams.state.values.any_value import ANY, decode_untyped_column, decode_value, remove_schema_ids
 from redbroker.streams.state.values.serdes import SchemaSerde, decode_string
 from redbroker.wire.schema_ids import prepend_header_id

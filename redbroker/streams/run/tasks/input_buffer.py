@@ -10,8 +10,8 @@ from redbroker.streams.run.tasks.commits import Position
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
+    from redbroker.streams.advice.partitioners import PartitionerCheck
     from redbroker.streams.run.tasks.inputs import Input, Inputs, Run
-    from redbroker.streams.run.tasks.partitioners import PartitionerCheck
 
 
 BUFFERED_RECORDS = 8_000

@@ -27,7 +27,7 @@ from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.streams.run.timestamps import convert_to_epoch_ms
+from redbroker.streams.state.timestamps import convert_to_epoch_ms
 from redbroker.streams.state.values.any_value import decode_value
 
 if TYPE_CHECKING:

@@ -9,6 +9,7 @@ from contextlib import nullcontext
 from functools import partial
 from typing import TYPE_CHECKING
 
+from redbroker.streams.advice.order_check import AgeCheck, OrderCheck
 from redbroker.streams.plan.delays import compute_disorder_ms, compute_input_delays
 from redbroker.streams.plan.nodes import Delay
 from redbroker.streams.run.operator import Transform
@@ -17,7 +18,6 @@ from redbroker.streams.run.tasks.diamonds import connect_diamonds
 from redbroker.streams.run.tasks.due_order import DueOrder
 from redbroker.streams.run.tasks.held_results import HeldResults
 from redbroker.streams.run.tasks.mixed import MixedBatches
-from redbroker.streams.run.tasks.order_check import AgeCheck, OrderCheck
 
 if TYPE_CHECKING:
     from redbroker.streams.plan.nodes import Node, Subtopology

@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, Any, Protocol
 from redbroker.base.tracebacks import release_frames
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.streams.stored_task import StateError
+from redbroker.streams.advice.blocked_idle import BlockedIdle
 from redbroker.streams.run.batch_size import TooManyResults
 from redbroker.streams.run.functions import treat_cancel_as_failure
-from redbroker.streams.run.tasks.blocked_idle import BlockedIdle
 from redbroker.streams.run.tasks.dead_letters import add_origin_marks
 from redbroker.streams.run.tasks.decoding import decode_batch, load_schemas
 from redbroker.streams.run.tasks.inputs import Input, Interleaved, Run

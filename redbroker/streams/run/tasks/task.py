@@ -19,6 +19,9 @@ from typing import TYPE_CHECKING
 
 from redbroker.engine.keys import TaskKeys
 from redbroker.engine.streams.stored_task import StateReads, make_lost_commits_error
+from redbroker.streams.advice.compacted_rows import load_compaction_checks
+from redbroker.streams.advice.key_layouts import KeyLayoutCheck
+from redbroker.streams.advice.partitioners import PartitionerCheck
 from redbroker.streams.run.batch_size import Turns
 from redbroker.streams.run.counts import Counts
 from redbroker.streams.run.failures import Failures
@@ -27,14 +30,11 @@ from redbroker.streams.run.outputs.outputs import Outputs
 from redbroker.streams.run.tasks.clocks import TimestampGuard
 from redbroker.streams.run.tasks.commits import Commits, Position
 from redbroker.streams.run.tasks.committer import Committer
-from redbroker.streams.run.tasks.compacted_rows import load_compaction_checks
 from redbroker.streams.run.tasks.input_buffer import InputBuffer
 from redbroker.streams.run.tasks.inputs import LIVE_MS, Input, Inputs, Run
-from redbroker.streams.run.tasks.key_layouts import KeyLayoutCheck
 from redbroker.streams.run.tasks.left_out import LeftOut
 from redbroker.streams.run.tasks.left_rows import LEFT_OUT_STORE, LeftOutRows
 from redbroker.streams.run.tasks.operator_context import OperatorContext
-from redbroker.streams.run.tasks.partitioners import PartitionerCheck
 from redbroker.streams.run.tasks.pipeline import Pipeline
 from redbroker.streams.run.tasks.processor import Processor, Spans
 from redbroker.streams.run.tasks.sorted_input import SortedInput
@@ -310,7 +310,7 @@ class Task:
         self._key_layout_check.check(task_input.source, records)
         self._failures.report_deleted_originals(records, expected_offset)
         for compaction_check in self._compaction_checks:
-            compaction_check.check(task_input, records, expected_offset)
+            compaction_check.check(records, task_input.get_time_ms, expected_offset)
 
     def add_broken(self, record: ConsumerRecord, error: Exception) -> bool:
         """Add a batch that cannot be decoded, as one record with its last offset, which fails with this error.

@@ -28,6 +28,7 @@ import orjson
 from pydantic import BaseModel
 from pydantic_core import from_json, to_json
 
+from redbroker.base.advice import Advice
 from redbroker.base.callables import resolve_signature
 from redbroker.streams.state.values.serdes import JSON, TEXT, Serde, StringSerde
 from redbroker.streams.state.values.shapes import (
@@ -37,7 +38,7 @@ from redbroker.streams.state.values.shapes import (
     append_shape,
     apply_trailing_shape,
 )
-from redbroker.streams.state.values.stored_fields import ChangedClass, add_class_check, reminders
+from redbroker.streams.state.values.stored_fields import ChangedClass, add_class_check
 from redbroker.streams.state.values.windowed_key import (
     TYPE_MARK,
     WindowedKey,
@@ -66,6 +67,16 @@ TOP_LEVEL_ONLY_TYPES = (bytes, WindowedKey)
 NOT_JSON = "cannot be stored as JSON. Fix: return dict, list, str, numbers or bool"
 NOT_A_KEY = "cannot be a key. Fix: return text or a number. For several values: a dataclass, or text with all of them"
 encode_json, decode_json = JSON
+
+TYPE_NOT_RESTORED = Advice(
+    "redbroker.streams.continuation",
+    "{name} is stored as its value, and does not come back.",
+    fix="name it in the function that returns it.",
+)
+TYPE_NOT_KNOWN = Advice(
+    "redbroker.streams.continuation",
+    "A stored {name} is read as its value, because the app does not know this type any more.",
+)
 
 
 class ResultSerde(Serde):
@@ -285,9 +296,7 @@ class Types:
         name = value_type.__qualname__
         if self._get_known_types().get(name) is value_type:
             return name
-        reminders.warn(
-            "%s is stored as its value, and does not come back. Fix: name it in the function that returns it.", name
-        )
+        TYPE_NOT_RESTORED.about(name=name).remind()
         return ""
 
     def _restore_enum_or_uuid(self, name: str, value: Any) -> Any:
@@ -299,7 +308,7 @@ class Types:
         if name in self._get_known_types():
             return self._find_serde(name, JSON).decode(to_json(value))
         if self._functions:
-            reminders.warn("A stored %s is read as its value, because the app does not know this type any more.", name)
+            TYPE_NOT_KNOWN.about(name=name).remind()
         return value
 
     # --- keys ----------------------------------------------------------------------------------------------------

@@ -5,7 +5,6 @@ Only the stored values show it: an app knows many classes that it never stores.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
@@ -13,13 +12,15 @@ from typing import Any
 from pydantic import TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
+from redbroker.base.advice import Advice
 from redbroker.base.errors import ErrorCode
-from redbroker.base.folded_log import Reminders
 from redbroker.engine.streams.stored_task import StateError
 from redbroker.streams.state.values.serdes import Serde
 
-log = logging.getLogger("redbroker.streams.continuation")
-reminders = Reminders(log)
+DROPPED_FIELD = Advice(
+    "redbroker.streams.continuation",
+    "A stored {name} has the field {field!r}, which its class lacks. It is dropped.",
+)
 
 
 class ChangedClass(StateError, ValueError):
@@ -99,7 +100,7 @@ def _check_lost_fields(serde: Serde, name: str, data: bytes, value: Any) -> None
                 f"if it is renamed, use `Annotated[…, pydantic.Field(alias={field!r})]` as its type, or"
                 f" `msgspec.field(name={field!r})`. Otherwise keep the old field",
             )
-        reminders.warn("A stored %s has the field %r, which its class lacks. It is dropped.", name, field)
+        DROPPED_FIELD.about(name=name, field=field).remind()
 
 
 def _diff_fields(stored: Any, current: Any) -> tuple[list[tuple[dict[str, Any], str]], list[str]]:

@@ -14,8 +14,8 @@ from redbroker.streams.plan.nodes import Node, Source
 from redbroker.streams.run.operator import Operator
 from redbroker.streams.run.tasks.inputs import Input, Inputs
 from redbroker.streams.run.tasks.sorted_input import SortedInput
-from redbroker.streams.run.timestamps import convert_to_epoch_ms
 from redbroker.streams.state.stream_time import StreamTime
+from redbroker.streams.state.timestamps import convert_to_epoch_ms
 from redbroker.streams.state.values.serdes import JSON, TEXT
 
 TABLE = "users"

@@ -11,8 +11,9 @@ import msgspec
 import pytest
 from pydantic import BaseModel, Field, create_model, model_validator
 
+from redbroker.base.advice import forget_reminders
 from redbroker.client.serializers import make_serializer
-from redbroker.streams.state.values.stored_fields import ChangedClass, add_class_check, reminders
+from redbroker.streams.state.values.stored_fields import ChangedClass, add_class_check
 
 STORED = b'{"payments":2,"total":1000}'
 PAYMENTS = ("payments", int, 0)
@@ -48,7 +49,7 @@ def test_a_value_that_does_not_fit_is_refused_and_not_shown(kind: Any, fields: A
 
 @KINDS
 def test_fields_can_be_added_widened_and_removed(kind: Any, caplog: pytest.LogCaptureFixture) -> None:
-    reminders.clear()
+    forget_reminders()
     assert read(kind("Account", [("total", float | None, None), PAYMENTS, ("owner", str, "")])).total == 1000
     assert not caplog.text
     assert read(kind("Account", [PAYMENTS])).payments == 2
@@ -88,11 +89,11 @@ def test_a_default_that_is_always_new_hides_nothing() -> None:
 async def test_dropped_fields_are_logged_every_ten_minutes_with_their_number(
     kind: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    reminders.clear()
+    forget_reminders()
     account = kind("Account", [PAYMENTS])
     for _ in range(13):
         read(account)
         await asyncio.sleep(110)
-    reminders.clear()  # its times are those of the virtual clock
+    forget_reminders()  # its times are those of the virtual clock
     endings = [message.partition("It is dropped.")[2] for message in caplog.messages]
     assert endings == ["", " (and 5 more like this)", " (and 5 more like this)"]

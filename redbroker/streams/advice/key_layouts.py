@@ -7,14 +7,23 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import orjson
 
-from redbroker.streams.run.tasks.partitioners import encode_again
-from redbroker.streams.state.values.stored_fields import reminders
+from redbroker.base.advice import Advice
+from redbroker.streams.advice.partitioners import encode_again
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
     from redbroker.base.types import ConsumerRecord
     from redbroker.streams.plan.nodes import Node, Source, Subtopology
+
+KEY_LAYOUTS_DIFFER = Advice(
+    "redbroker.streams.continuation",
+    "{left} and {right} write their keys differently, with spaces or in another field order, so their join"
+    " misses records.",
+    fix="declare one dataclass as key= of both, call .repartition() on the streams, read tables as"
+    " app.stream(…).repartition().to_table(), and reset the app.",
+    needs_reset=True,
+)
 
 
 class KeyLayout(NamedTuple):
@@ -48,13 +57,7 @@ class KeyLayoutCheck:
         self._layouts[source.topic] = list(map(_find_layout, encodings))
         for left, right in self._pairs:
             if any(map(_differ, self._layouts.get(left, ()), self._layouts.get(right, ()))):
-                reminders.warn(
-                    "%s and %s write their keys differently, with spaces or in another field order, so their join"
-                    " misses records. Fix: declare one dataclass as key= of both, call .repartition() on the streams,"
-                    " read tables as app.stream(…).repartition().to_table(), and reset the app.",
-                    left,
-                    right,
-                )
+                KEY_LAYOUTS_DIFFER.about(left=left, right=right).remind()
 
 
 def _list_joined_topics(subtopology: Subtopology) -> set[tuple[str, str]]:

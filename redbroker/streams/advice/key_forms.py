@@ -10,7 +10,7 @@ from datetime import datetime
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, Literal
 
-from redbroker.streams.state.values.stored_fields import reminders
+from redbroker.base.advice import Advice
 
 if TYPE_CHECKING:
     from redbroker.streams.state.values.serdes import Serde
@@ -20,6 +20,19 @@ AMBIGUOUS_TYPES = frozenset((float, Decimal, datetime))
 """Equal keys of these types can have different encodings. They can also equal an `int`."""
 KEYS_MAX = 1_000
 """So many keys of one internal topic are compared with later ones."""
+
+EQUAL_KEYS_DIFFER = Advice(
+    "redbroker.streams.continuation",
+    "Keys in {topic} are equal in Python, but encoded differently, like 10 and 10.0, or one moment in two"
+    " time zones. They are separate keys in groups and joins.",
+    fix="return one form, with int(), Decimal.normalize() or astimezone(UTC).",
+)
+KEY_FORMS_DIFFER = Advice(
+    "redbroker.streams.continuation",
+    "on= of {join} returns {on_form}, but a key of the other table is {table_form}. Such keys are never"
+    " equal, so the join misses rows.",
+    fix="return the table's type from on=, and the fields of a dict in the table's order.",
+)
 
 
 class EqualKeysCheck:
@@ -43,12 +56,7 @@ class EqualKeysCheck:
                 continue
             if self._encodings.get(key, encoding) != encoding:
                 self._has_warned = True
-                reminders.warn(
-                    "Keys in %s are equal in Python, but encoded differently, like 10 and 10.0, or one moment in two"
-                    " time zones. They are separate keys in groups and joins. Fix: return one form, with int(),"
-                    " Decimal.normalize() or astimezone(UTC).",
-                    self._topic,
-                )
+                EQUAL_KEYS_DIFFER.about(topic=self._topic).remind()
                 return
             if len(self._encodings) < KEYS_MAX:
                 self._encodings[key] = encoding
@@ -72,13 +80,7 @@ class KeyFormCheck:
         stored_key = self._key.decode(self._key.encode(first_key))
         self._forms[side] = _describe_form(stored_key)
         if len(set(self._forms.values())) > 1:
-            reminders.warn(
-                "on= of %s returns %s, but a key of the other table is %s. Such keys are never equal, so the join"
-                " misses rows. Fix: return the table's type from on=, and the fields of a dict in the table's order.",
-                self._join,
-                self._forms["on"],
-                self._forms["table"],
-            )
+            KEY_FORMS_DIFFER.about(join=self._join, on_form=self._forms["on"], table_form=self._forms["table"]).remind()
 
 
 def _describe_form(key: Any) -> str:

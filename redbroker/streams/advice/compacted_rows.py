@@ -10,17 +10,23 @@ records of the stream that are older than that part may miss it.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.base.advice import Advice
 from redbroker.streams.plan.lookups import find_lookup_sources
-from redbroker.streams.state.values.stored_fields import reminders
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.engine import Engine
     from redbroker.streams.plan.nodes import Subtopology
-    from redbroker.streams.run.tasks.inputs import Input
+
+COMPACTED_ROWS = Advice(
+    "redbroker.streams.continuation",
+    "{lookup} joins records that are older than the last compaction of {topic}, so they may miss the row of"
+    " their time.",
+    fix="for later replays, raise min.compaction.lag.ms of that topic",
+)
 
 
 class CompactionCheck:
@@ -39,26 +45,23 @@ class CompactionCheck:
         self._stream_ms = math.inf  # the earliest time of the stream
         self._has_warned = False
 
-    def check(self, task_input: Input, records: Sequence[ConsumerRecord], expected_offset: int) -> None:
+    def check(
+        self, records: Sequence[ConsumerRecord], get_time_ms: Callable[[ConsumerRecord], int], expected_offset: int
+    ) -> None:
         """Note some records that were read, and warn once. Without a gap, the first one has `expected_offset`."""
         if self._has_warned:
             return
-        topic = task_input.source.topic
+        topic = records[0].topic
         if topic == self._table_topic and records[0].offset < self._cleaned_offset:
             cleaned = [record for record in records if record.offset < self._cleaned_offset]
             self._has_gap |= cleaned[-1].offset >= expected_offset + len(cleaned)
             if self._has_gap:
-                self._replaced_ms = max(self._replaced_ms, *map(task_input.get_time_ms, cleaned))
-        if topic in self._stream_topics and (time_ms := task_input.get_time_ms(records[0])) >= 0:
+                self._replaced_ms = max(self._replaced_ms, *map(get_time_ms, cleaned))
+        if topic in self._stream_topics and (time_ms := get_time_ms(records[0])) >= 0:
             self._stream_ms = min(self._stream_ms, time_ms)
         if self._stream_ms < self._replaced_ms:
             self._has_warned = True
-            reminders.warn(
-                "%s joins records that are older than the last compaction of %s, so they may miss the row of their"
-                " time. Fix: for later replays, raise min.compaction.lag.ms of that topic",
-                self._lookup,
-                self._table_topic,
-            )
+            COMPACTED_ROWS.about(lookup=self._lookup, topic=self._table_topic).remind()
 
 
 async def load_compaction_checks(engine: Engine, subtopology: Subtopology, partition: int) -> list[CompactionCheck]:

@@ -7,14 +7,23 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from redbroker.base.advice import Advice
+
 if TYPE_CHECKING:
-    from redbroker.streams.run.counts import Counts
+    from redbroker.streams.advice.task import BatchReport
+
+ONLY_FAILING_RECORDS = Advice(
+    "redbroker.streams.counts",
+    "For {seconds:.0f} s, partition {partition} of {topic} has got only records that fail. They move no time,"
+    " and idle= does not either while they come, so windows and timers wait.",
+    fix="correct these records, or their producer.",
+)
 
 
 class BlockedIdle:
     """Follows for how long a task has got only records that fail, while its stream time stands still."""
 
-    def __init__(self, idle_ms: float, counts: Counts, partition: int) -> None:
+    def __init__(self, idle_ms: float, counts: BatchReport, partition: int) -> None:
         self._idle_ms = idle_ms
         self._counts = counts
         self._partition = partition
@@ -32,11 +41,5 @@ class BlockedIdle:
             self._first_failure_ms = clock_ms
         failing_ms = clock_ms - self._first_failure_ms
         if failing_ms >= self._idle_ms:
-            self._counts.warn(
-                ("blocked idle", topic),
-                "For %.0f s, partition %d of %s has got only records that fail. They move no time, and idle= does not"
-                " either while they come, so windows and timers wait. Fix: correct these records, or their producer.",
-                failing_ms / 1000,
-                self._partition,
-                topic,
-            )
+            finding = ONLY_FAILING_RECORDS.about(seconds=failing_ms / 1000, partition=self._partition, topic=topic)
+            self._counts.warn(("blocked idle", topic), finding)

@@ -14,13 +14,29 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.streams.run.timestamps import format_time
+from redbroker.base.advice import Advice
 from redbroker.streams.state.stores.store import TIME
+from redbroker.streams.state.timestamps import format_time
 
 if TYPE_CHECKING:
+    from redbroker.streams.advice.task import WatchedTask
     from redbroker.streams.plan.nodes import Node, StoreFormat
-    from redbroker.streams.run.context import TaskContext
     from redbroker.streams.state.records import Records
+
+OUT_OF_ORDER = Advice(
+    "redbroker.streams.counts",
+    "A record with the time {time} reached {operation} out of order, which can change its results. Such"
+    " records are processed, and counted as out_of_order.",
+    fix="if a partition without records has held it back, and the order matters, use RedBroker(…,"
+    " strict_order=True), with enough grace for your slowest producer. If you already do, a producer is"
+    " behind, or the record was held back before you set the option.",
+)
+EXPIRED_ON_ARRIVAL = Advice(
+    "redbroker.streams.counts",
+    "A record with the time {time} is behind the stream time by more than the ttl of {operation}, so its key"
+    " can expire at once. Such records are counted as out_of_order.",
+    fix="choose a ttl that is longer than your slowest producer is behind.",
+)
 
 
 class Seen(NamedTuple):
@@ -38,7 +54,7 @@ class OrderCheck:
     after its time, because nothing says what a function, a timer or an expiry has done meanwhile.
     """
 
-    def __init__(self, task: TaskContext, node: Node, process: Callable[[Records], Awaitable[None]]) -> None:
+    def __init__(self, task: WatchedTask, node: Node, process: Callable[[Records], Awaitable[None]]) -> None:
         self._task = task
         self._node = node
         self._process = process
@@ -98,15 +114,8 @@ class OrderCheck:
         if self._seen.has_warned:
             return
         self._seen = self._seen._replace(has_warned=True)
-        self._task.counts.warn(
-            ("out_of_order", self._node.name),
-            "A record with the time %s reached %s out of order, which can change its results. Such records are"
-            " processed, and counted as out_of_order. Fix: if a partition without records has held it back, and the"
-            " order matters, use RedBroker(…, strict_order=True), with enough grace for your slowest producer. If you"
-            " already do, a producer is behind, or the record was held back before you set the option.",
-            format_time(time_ms),
-            self._node.name,
-        )
+        finding = OUT_OF_ORDER.about(time=format_time(time_ms), operation=self._node.name)
+        self._task.counts.warn(("out_of_order", self._node.name), finding)
 
     def _accept(self) -> None:
         self._accepted = self._seen
@@ -118,7 +127,7 @@ class OrderCheck:
 class AgeCheck:
     """Stands before `process` of an operator with `ttl`, and counts the records that are expired when they arrive."""
 
-    def __init__(self, task: TaskContext, node: Node, process: Callable[[Records], Awaitable[None]]) -> None:
+    def __init__(self, task: WatchedTask, node: Node, process: Callable[[Records], Awaitable[None]]) -> None:
         self._counts = task.counts
         self._name = node.name
         self._ttl_ms: int = node.arguments["ttl"]
@@ -139,11 +148,5 @@ class AgeCheck:
 
     def _report(self, expired_times_ms: list[int]) -> None:
         self._counts.add(self._name, "out_of_order", len(expired_times_ms))
-        self._counts.warn(
-            ("expired", self._name),
-            "A record with the time %s is behind the stream time by more than the ttl of %s, so its key can expire at"
-            " once. Such records are counted as out_of_order. Fix: choose a ttl that is longer than your slowest"
-            " producer is behind.",
-            format_time(expired_times_ms[0]),
-            self._name,
-        )
+        finding = EXPIRED_ON_ARRIVAL.about(time=format_time(expired_times_ms[0]), operation=self._name)
+        self._counts.warn(("expired", self._name), finding)

@@ -10,13 +10,12 @@ partitions, also if their producer writes them differently: `{"id": 1}` in place
 
 from __future__ import annotations
 
-import logging
 import zlib
 from collections.abc import Callable, Sequence
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.advice import Advice
 from redbroker.base.types import format_record_position
 from redbroker.streams.state.values.windowed_key import WindowedSerde
 from redbroker.wire.partitioner import choose_partition
@@ -28,8 +27,6 @@ if TYPE_CHECKING:
     from redbroker.streams.state.values.serdes import Serde
 
 
-log = logging.getLogger(get_earlier_logger_name(__name__))
-
 PARTITIONERS: dict[str, Callable[[bytes, int], int]] = {
     "murmur2": choose_partition,  # Java, the SDK, and internal topics
     "crc32": lambda key, partitions: zlib.crc32(key) % partitions,  # librdkafka
@@ -37,6 +34,15 @@ PARTITIONERS: dict[str, Callable[[bytes, int], int]] = {
 FIRST_RECORDS = 2_000
 SAMPLE_STEP = 61
 """Of each topic, so many keys are checked after a start, and then one of `SAMPLE_STEP`."""
+
+KEY_IN_OTHER_PARTITION = Advice(
+    "redbroker.streams.tasks.partitioners",
+    "The key of {record} belongs to partition {partition} for the partitioner {partitioner}, so joins and"
+    " stores can miss its other records. {cause}",
+    fix="call .repartition() on the streams, read tables as app.stream(…).repartition().to_table(), and reset the"
+    " app.{hint}",
+    needs_reset=True,
+)
 
 
 @lru_cache(maxsize=1_024)
@@ -122,16 +128,13 @@ class PartitionerCheck:
         else:
             cause = "Its producer writes it differently than the app, for example with spaces or another field order."
             hint = ""
-        log.warning(
-            "The key of %s belongs to partition %d for the partitioner %s, so joins and stores can miss its other"
-            " records. %s Fix: call .repartition() on the streams, read tables as"
-            " app.stream(…).repartition().to_table(), and reset the app.%s",
-            format_record_position(record.topic, record.partition, record.offset),
-            self._compute_partition(partitioner, own_key),
-            partitioner,
-            cause,
-            hint,
-        )
+        KEY_IN_OTHER_PARTITION.about(
+            record=format_record_position(record.topic, record.partition, record.offset),
+            partition=self._compute_partition(partitioner, own_key),
+            partitioner=partitioner,
+            cause=cause,
+            hint=hint,
+        ).log()
 
     def _compute_partition(self, name: str, key: bytes) -> int:
         """Return the partition that the partitioner `name` chooses for a key. An unknown name counts as murmur2."""

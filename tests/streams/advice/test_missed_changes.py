@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, tumbling
+from redbroker.streams.advice import missed_changes
 from redbroker.streams.declare.stream import Stream
 from redbroker.streams.declare.table import Table
-from redbroker.streams.run.operators import missed_changes
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
