@@ -90,6 +90,8 @@ class Lease(NamedTuple):
     cleaned_written: int
     horizons: bytes
     max_timestamp_offset: int
+    young_offset: int
+    """From here on, batches were appended within `min.compaction.lag.ms`, even if their timestamps are older."""
 
 
 class Horizon(NamedTuple):
@@ -176,7 +178,8 @@ class Compaction:
         keys = self._keys
         topic = self._partition.topic
         await self._partitions.confirm(self._partition)  # without readers, records with acks=1 may be unconfirmed
-        args = (topic.hex, self._holder, self._lease_ms, *self._partitions.get_watermark_arguments(self._partition))
+        watermark = self._partitions.get_watermark_arguments(self._partition)
+        args = (topic.hex, self._holder, self._lease_ms, topic.min_compaction_lag_ms, *watermark)
         is_taken, *lease_fields = await self._storage.run(script("take_lease"), (keys.state, *keys.compaction), args)
         if not is_taken:
             return False
@@ -241,7 +244,8 @@ class Compaction:
         async for _, last_offset, batch in self._read_entries(first_offset, end_offset_max):
             header = read_header(batch)
             is_last_stable_batch = last_offset >= self._lease.last_stable_offset - 1
-            is_too_young = lag_ms and header.max_timestamp > self._lease.now_ms - lag_ms
+            has_young_timestamp = lag_ms and header.max_timestamp > self._lease.now_ms - lag_ms
+            is_too_young = has_young_timestamp or last_offset >= self._lease.young_offset
             if is_last_stable_batch or is_too_young:
                 return end_offset, False
             base_offset = last_offset - header.last_offset_delta

@@ -43,6 +43,8 @@ CALL_BATCHES_MAX = 64
 CALL_BYTES_MAX = 4 * 1024 * 1024
 PRODUCER_ID = slice(PRODUCER_AT, PRODUCER_AT + 8)
 NO_PRODUCER = bytes([255] * 8)
+NOTE_TIME = b"note-time"
+"""In place of a transaction, this lets append.lua remember when it has appended the batches."""
 ALL_STORED = {int}
 """The types of the results if all batches are stored."""
 FAILED_S = 1.0
@@ -138,7 +140,8 @@ class AppendCall:
     """Batches that share one script call.
 
     `copies` is how many copies of the log must have them, or 0 if the producer waits only for the master. With `once`,
-    the call is never sent twice. `transaction` is the argument of append.lua for batches in a transaction, or empty.
+    the call is never sent twice. `transaction` is the argument of append.lua for batches in a transaction,
+    `NOTE_TIME`, or empty.
     """
 
     __slots__ = ("copies", "count", "groups", "nbytes", "once", "partition", "sent_s", "timeout_ms", "transaction")
@@ -309,7 +312,7 @@ class Appends:
         """Return the keys that append.lua needs for this call."""
         keys = call.partition.keys
         script_keys: tuple[bytes, ...] = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
-        if call.transaction:
+        if call.transaction and call.transaction != NOTE_TIME:
             script_keys = (*script_keys, *keys.transactional, keys.stable)
             step, _, transactional_id = call.transaction.split(b" ", 2)
             # "commit:<token>" or "abort:<token>": the script writes this marker only if the outcome of the transaction

@@ -27,7 +27,7 @@ from redbroker.engine.health.memory import AT_ONCE, PartitionMemory, measure_par
 from redbroker.engine.health.pressure import Pressure
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.loads import LOADS
-from redbroker.engine.log.appends import Appended, Appends, PendingBatches
+from redbroker.engine.log.appends import NOTE_TIME, Appended, Appends, PendingBatches
 from redbroker.engine.log.fetches import LogFetches, parse_published
 from redbroker.engine.log.following import Follower
 from redbroker.engine.log.loss_watch import LossWatch
@@ -69,6 +69,7 @@ class Append(NamedTuple):
     """One valid batch for one partition.
 
     `transaction` is empty, or the argument of append.lua for a batch in a transaction, or for its marker.
+    Outside of transactions, `ages_from_now` keeps the batch for the topic's retention even if its timestamps are old.
     """
 
     topic: Topic
@@ -76,11 +77,12 @@ class Append(NamedTuple):
     batch: bytes | memoryview
     header: BatchHeader
     transaction: bytes = b""
+    ages_from_now: bool = False
 
     @classmethod
-    def of(cls, topic: Topic, partition: int, batch: bytes | memoryview) -> Append:
+    def of(cls, topic: Topic, partition: int, batch: bytes | memoryview, *, ages_from_now: bool = False) -> Append:
         """Return an append whose header is read from the batch."""
-        return cls(topic, partition, batch, read_header(batch))
+        return cls(topic, partition, batch, read_header(batch), b"", ages_from_now)
 
 
 class Bounds(NamedTuple):
@@ -248,9 +250,8 @@ class Log:
 
         waits_for_copies = acks == ACKS_ALL or entry.transaction
         copies = self._count_copies(entry.topic, partition.slot) if waits_for_copies else 0
-        self._appends.submit(
-            partition, PendingBatches([entry.batch], set_result), copies, timeout_ms, entry.transaction
-        )
+        transaction = NOTE_TIME if entry.ages_from_now else entry.transaction
+        self._appends.submit(partition, PendingBatches([entry.batch], set_result), copies, timeout_ms, transaction)
         return result
 
     def submit_repeated(

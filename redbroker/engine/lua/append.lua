@@ -23,6 +23,9 @@
 -- duplicate. A marker that is sent together with its outcome has "commit:<token>" or "abort:<token>", and the key
 -- `outcome`. Its result is INVALID_TXN_STATE unless the outcome is stored (see lib/transactions.lua).
 --
+-- In place of a transaction, a stream task passes "note-time". Its batches then age from now on, even if their
+-- timestamps are old (see lib/note_write_time.lua). This has no argument of its own, which every append would pay for.
+--
 -- If the caller passes `delayed` and no batches, the records that are due there are appended (see lib/delayed.lua).
 --
 -- A single small batch is also published, which saves waiting consumers a read (engine/log/fetches.py). That is done
@@ -39,7 +42,7 @@
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID NOT_ENOUGH_REPLICAS KAFKA_STORAGE_ERROR
 -- ERRORS   CONCURRENT_TRANSACTIONS INVALID_TXN_STATE
 -- USES     reject wrong_topic leader_epoch in_sync_replicas producers later_watermark allow_when_full transactions
--- USES     clock delayed announce
+-- USES     clock delayed announce note_write_time
 
 local PUBLISHED_BYTES_MAX = 2048
 
@@ -57,7 +60,8 @@ end
 -- 2. Parse `transaction`. `step` is its first word, `name` the transactional id, and `writer` the producer id. `marks`
 -- is true if the batch is a marker. `found` will be the state of the transaction here: 'new', 'open' or 'ended'.
 local step, token, number, name, writer, found, marks
-if transaction ~= '' then
+local notes_time = transaction == 'note-time'
+if transaction ~= '' and not notes_time then
   step, token, number, name = string.match(transaction, '^(%w+):?(%x*) (%d+) (.*)$')
   number, marks = tonumber(number), step == 'commit' or step == 'abort'
   if step == 'write0' then alone = 0 end
@@ -178,6 +182,7 @@ if appended > 0 then
     redis.call('HSET', state, 'next', log_end, 'written', written, 'batches', batches, 'largest', largest)
   end
   if time_at then redis.call('HSET', state, 'time', time, 'time_at', time_at) end
+  if notes_time then note_write_time(state, tonumber(first or start), old_end, old_written) end
   if batches % 64 < appended or written % 1048576 < written - old_written then -- one index entry per 64 batches or MiB
     redis.call('ZADD', times, time, string.format('%016d:%d', log_end - 1, written))
   end

@@ -8,7 +8,7 @@
 -- ARGV     topic_id lag_ms:int
 -- RETURNS  now written trimmed cleaned_written ready first_ms tombstones horizons
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock epoch_at
+-- USES     wrong_topic clock epoch_at first_young
 
 local id, log_start, log_end, written, trimmed, cleaned, cleaned_written, tombstones, horizons, stable =
   unpack(redis.call('HMGET', state, 'id', 'start', 'next', 'written', 'trimmed', 'cleaned', 'cleaned_written',
@@ -20,6 +20,8 @@ if lag_ms > 0 then
   local index_entry =
     redis.call('ZREVRANGEBYSCORE', times, string.format('(%.0f', now - lag_ms), '-inf', 'LIMIT', 0, 1)[1]
   ready = index_entry and tonumber(string.match(index_entry, ':(%d+)')) or 0
+  local _, young_written = first_young(state, now - lag_ms)
+  ready = math.min(ready, young_written)
 end
 
 -- From byte 21 of a batch: attributes, lastOffsetDelta, firstTimestamp, maxTimestamp. If bit 3 of the attributes is 1,

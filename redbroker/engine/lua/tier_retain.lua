@@ -17,7 +17,7 @@
 -- ARGV     scan_max:int entries_max:int bytes_max:int replicas:int watermark_epoch:int watermark:int
 -- RETURNS  log_start removed removed_bytes more held waiting
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock expired trim_to high_watermark discard_objects
+-- USES     wrong_topic clock expired trim_to high_watermark discard_objects first_young
 
 local id, log_end, local_start, written, trimmed, largest_time, batches, stored_epoch, confirmed, stored_untimed,
   first, copied =
@@ -35,11 +35,12 @@ local more = false
 -- 1. By object. Their names are described in engine/tier/objects.py.
 if log_start < old_local_start then
   local cutoff_ms = retention_ms >= 0 and clock() - retention_ms or -1
+  local young_offset = first_young(state, cutoff_ms)
   local names = redis.call('ZRANGEBYSCORE', objects, string.format('%.0f', log_start),
     string.format('(%.0f', old_local_start), 'LIMIT', 0, OBJECTS_MAX)
   for _, name in ipairs(names) do
     local last_offset, object_time, object_end = string.match(name, '^%d+%-(%d+)%-(%d+)c?%-%d+%-(%d+)')
-    local is_too_old = tonumber(object_time) < cutoff_ms
+    local is_too_old = tonumber(object_time) < cutoff_ms and tonumber(last_offset) < young_offset
     local is_too_large = retention_bytes >= 0 and tonumber(written) - tonumber(object_end) >= retention_bytes
     if not (is_too_old or is_too_large) then break end
     log_start = tonumber(last_offset) + 1

@@ -7,11 +7,13 @@
 -- youngest batch before it. If no batch has a timestamp, their age counts from the call that first saw them: then the
 -- third result is the new value of the field `untimed`.
 --
+-- The batches of stream tasks also stay for retention_ms after they were appended (see lib/first_young.lua).
+--
 -- One call reads at most `scan_max` batches. The second result is true if there may be more expired ones.
 --
 -- `partition` has these fields of the state: start, next, written, trimmed, time, untimed.
 --
--- USES     clock epoch_at
+-- USES     clock epoch_at first_young
 local SCAN_BYTES = 1048576
 
 -- Returns the offset after an entry of the time index, and the bytes that were written up to there.
@@ -48,6 +50,7 @@ local function find_expired(log, state, epochs, times, partition, retention_ms, 
   -- By time: batches before `cutoff_ms` are expired.
   if retention_ms < 0 or log_start == log_end then return new_start, may_have_more, untimed end
   local cutoff_ms = clock() - retention_ms
+  local start_by_size = new_start
   local largest_time = tonumber(partition.time)
   if largest_time < 0 then -- no batch has a timestamp
     local seen_ms, seen_end = string.match(partition.untimed or '', '^(%d+) (%d+)')
@@ -92,6 +95,10 @@ local function find_expired(log, state, epochs, times, partition, retention_ms, 
       end
       if scanned_bytes > SCAN_BYTES then break end
     end
+  end
+  if new_start > start_by_size then
+    local young_offset = first_young(state, cutoff_ms)
+    if young_offset < new_start then return math.max(start_by_size, young_offset), false, untimed end
   end
   return new_start, may_have_more, untimed
 end

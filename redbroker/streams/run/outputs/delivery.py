@@ -179,7 +179,8 @@ class Delivery:
             if topic is None or partition.partition >= topic.partitions:
                 errors[partition] = KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION)
                 continue
-            appends += [Append.of(topic, partition.partition, batch) for batch in partition_batches]
+            # Results have the times of their events, which can be older than the retention of the topic.
+            appends += [Append.of(topic, partition.partition, batch, ages_from_now=True) for batch in partition_batches]
             partitions += [partition] * len(partition_batches)
         timeout_ms = self._engine.settings.storage_timeout_ms
         results = await self._engine.log.append(appends, acks=-1, timeout_ms=timeout_ms)  # -1: all in-sync copies

@@ -1,0 +1,44 @@
+-- note_write_time: remembers that batches were appended just now, so that they do not age by their timestamps.
+--
+-- The field `write_times` has marks, the newest first: "<offset>:<written>:<ms> …". Such batches from the offset of a
+-- mark up to that of the next one were appended at its time or earlier. lib/first_young.lua reads the marks.
+--
+-- A new mark is dated a second ahead, so most calls write nothing. Beyond 100 marks, two neighbours become one with the
+-- later time: records can stay longer than their retention, but never shorter.
+--
+-- `offset` and `written` say where the batches begin.
+--
+-- USES     clock
+local function note_write_time(state, log_start, offset, written)
+  local MARK_MS, MARKS_MAX = 1000, 100
+  local stored = redis.call('HGET', state, 'write_times') or ''
+  local now = clock()
+  if now <= tonumber(string.match(stored, '^%d+:%d+:(%d+)') or 0) then return end
+
+  local places = {offset .. ':' .. written}
+  local times_ms = {now + MARK_MS}
+  local newer_offset = tonumber(offset)
+  for mark_offset, mark_written, time_ms in string.gmatch(stored, '(%d+):(%d+):(%d+)') do
+    if newer_offset <= log_start then break end -- the batches of this mark and of all older ones are deleted
+    places[#places + 1] = mark_offset .. ':' .. mark_written
+    times_ms[#times_ms + 1] = tonumber(time_ms)
+    newer_offset = tonumber(mark_offset)
+  end
+
+  -- Merge the two marks that together cover the shortest time. Young marks count more, so that a retention that is
+  -- shortened later still frees memory in time.
+  if #places > MARKS_MAX then
+    local best, lowest_cost = nil, math.huge
+    for i = 1, #places - 2 do
+      local age_ms = times_ms[1] - times_ms[i] + MARK_MS
+      local cost = (times_ms[i] - times_ms[i + 2]) / math.sqrt(age_ms)
+      if cost < lowest_cost then best, lowest_cost = i, cost end
+    end
+    table.remove(places, best)
+    table.remove(times_ms, best + 1)
+  end
+
+  local marks = {}
+  for i, place in ipairs(places) do marks[i] = string.format('%s:%.0f', place, times_ms[i]) end
+  redis.call('HSET', state, 'write_times', table.concat(marks, ' '))
+end
