@@ -14,6 +14,8 @@ from dataclasses import KW_ONLY, dataclass
 
 from redbroker.base.folded_log import REMINDER_S, RateLimitedLog
 
+RESET_COST = "A reset deletes the state, which is rebuilt from the records that the topics still have."
+
 _reminders: dict[str, RateLimitedLog] = {}  # by the name of the logger
 
 
@@ -24,8 +26,8 @@ class Advice:
     logger       the name of the logger, by which users filter
     problem      what has happened, and what follows from it
     fix          what the user can do; empty if nothing needs to be done
-    needs_reset  whether the app must be reset for the fix
-    deletes      what else the fix deletes, if anything
+    needs_reset  whether the fix includes a reset of the app. The warning then says what that costs
+    deletes      what else the fix deletes, if anything. The warning says so
     """
 
     logger: str
@@ -50,8 +52,12 @@ class Finding:
     def __str__(self) -> str:
         advice = self.advice
         sentences = [advice.problem]
+        if advice.deletes:  # before the fix, which can end with a command to copy
+            sentences.append(f"Note that the fix deletes {advice.deletes}.")
         if advice.fix:
             sentences.append(f"Fix: {advice.fix}")
+        if advice.needs_reset:
+            sentences.append(RESET_COST)
         return " ".join(sentences).format_map(self.facts)
 
     def log(self) -> None:

@@ -240,7 +240,8 @@ class StreamSources(ABC):
             configs = {"cleanup.policy": "compact"} if is_table else None
             if configs is not None and history_ms:  # an app that has lag, or is reset, still needs the earlier rows
                 configs["min.compaction.lag.ms"] = str(history_ms)
-            self.topic(topic, key=key, value=value, partitions=partitions, configs=configs)
+            new_topic = self.topic(topic, key=key, value=value, partitions=partitions, configs=configs)
+            new_topic.has_declared_configs = False
         typed_topic = self.topics[topic]
         source = self.topology.sources.get(topic)
         if source is not None:

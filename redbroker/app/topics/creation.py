@@ -1,6 +1,6 @@
 """Creates the topics of an app: those it declares or subscribes to, and their retry and dead-letter topics.
 
-An existing topic is not changed. If it differs from its declaration, a warning names the command that changes it. Only
+An existing topic is not changed. If it differs from its declaration, `differences.py` warns. Only
 topics for the app's own work get configs that they lack: see `own_topics.py`.
 """
 
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.retries import FAILURE_BYTES_MAX
 from redbroker.app.topics.declared import DeclaredTopic, Subscriber, TopicReader
+from redbroker.app.topics.differences import warn_if_configs_differ, warn_if_partitions_differ
 from redbroker.app.topics.durability import ensure_as_durable
 from redbroker.app.topics.own_topics import (
     WORK_TOPIC_CONFIGS,
@@ -25,7 +26,7 @@ from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
-from redbroker.settings.kafka_configs.values import ConfigValue, parse_topic_configs
+from redbroker.settings.kafka_configs.values import ConfigValue
 
 if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
@@ -113,9 +114,9 @@ class AppTopics:
         await self._create_for_readers([reader for reader in self._readers if reader.topic.name in dead_letter_topics])
         for name, declared in self._declared.items():
             topic = await topics.ensure(name, declared.new_partitions, declared.configs)
-            _warn_if_partitions_differ(declared, topic)
-            if not any(reader.has_work_in(name) for reader in self._queues):
-                _warn_if_configs_differ(declared, topic)
+            warn_if_partitions_differ(declared, topic)
+            if declared.has_declared_configs and not any(reader.has_work_in(name) for reader in self._queues):
+                warn_if_configs_differ(declared, topic)
         for name, topic in list(topics.all().items()):
             if any(reader.has_work_in(name) for reader in self._readers):
                 await add_missing_work_configs(topics, topic)
@@ -204,42 +205,3 @@ class AppTopics:
                 topic.max_message_bytes,
                 needs.record_bytes,
             )
-
-
-def _warn_if_partitions_differ(declared: DeclaredTopic, existing: Topic) -> None:
-    """Warn if an existing topic has another number of partitions than the app declares."""
-    if not declared.partitions or declared.partitions == existing.partitions:
-        return
-    if declared.partitions > existing.partitions:
-        fix = f"redbroker topic add-partitions {existing.name} --to {declared.partitions}"
-    else:
-        fix = f"declare partitions={existing.partitions}, because partitions cannot be removed"
-    log.warning(
-        "Topic %s has %d partitions, but the app declares partitions=%d. An existing topic is not changed. Fix: %s",
-        existing.name,
-        existing.partitions,
-        declared.partitions,
-        fix,
-    )
-
-
-def _warn_if_configs_differ(declared: DeclaredTopic, existing: Topic) -> None:
-    """Warn if an existing topic lacks declared configs."""
-    name = existing.name
-    configs = declared.configs
-    with contextlib.suppress(KafkaError):  # show an invalid one as it was declared
-        parsed = parse_topic_configs(configs)
-        if int(parsed.get("min.compaction.lag.ms", 0)) < existing.min_compaction_lag_ms:
-            parsed.pop("min.compaction.lag.ms", None)  # a longer one keeps all that the app needs
-        configs = parsed
-    differences = [f"{key}={value}" for key, value in configs.items() if existing.configs.get(key) != value]
-    may_see_configs = existing.defaults is not HIDDEN_CONFIGS
-    if differences and may_see_configs:
-        log.warning(
-            "Topic %s exists without the declared %s. An existing topic is not changed."
-            " Fix: redbroker topic config %s --set %s",
-            name,
-            ", ".join(differences),
-            name,
-            " --set ".join(differences),
-        )

@@ -42,8 +42,19 @@ async def test_a_new_topic_is_not_compacted_within_the_history_of_its_table(
     async with app.sending():
         topics = app.connection.engine.topics.all()
     assert [topics[name].min_compaction_lag_ms for name in ("rates", "existing", "users")] == [86_400_000, 0, 0]
-    assert "Topic existing exists without the declared min.compaction.lag.ms=86400000" in caplog.text
-    assert "Topic longer" not in caplog.text
+    assert "declared" not in caplog.text
+
+
+async def test_a_table_of_a_topic_with_events_gets_no_advice_to_compact_it(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Admin(valkey.url) as admin:
+        await admin.create_topic("departures")
+    app = RedBroker(valkey.url, application_id="last-flight")
+    app.table("departures")
+    async with app.sending():
+        assert not app.connection.engine.topics.all()["departures"].compacted
+    assert "departures" not in caplog.text
 
 
 def build_customers(url: str, *, counts_cities: bool) -> RedBroker:
