@@ -128,6 +128,7 @@ def adopt(
             _check_partitions(current.id, previous_parts[part.name], part)
     _check_field_orders(previous, current)
     unused = _adopt_stores(previous, current, warn)
+    _set_first_graces(previous, current)
     copies = {name for operation in current.operations() if is_copy(operation) for name in operation.stores}
     for part in current.parts:
         for name, store in part.stores.items():
@@ -139,6 +140,15 @@ def adopt(
     field_orders = previous.orders | current.orders
     merged = previous.model_copy(update={"parts": sorted_parts, "unused": unused, "orders": field_orders})
     return stored_names, merged
+
+
+def _set_first_graces(previous: Application, current: Application) -> None:
+    """Set `first_grace` for the operations of `current`, whose stores have their names in Redis already."""
+    old_by_store = {operation.stores[0]: operation for operation in previous.operations() if operation.stores}
+    for operation in current.operations():
+        if operation.stores and "grace" in operation.arguments:
+            old = old_by_store.get(operation.stores[0], operation)
+            operation.first_grace = old.arguments.get("grace") if old.first_grace is None else old.first_grace
 
 
 def _merge_parts(old: SubtopologyDescription, new: SubtopologyDescription) -> SubtopologyDescription:

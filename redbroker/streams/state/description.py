@@ -50,6 +50,7 @@ class Operation(Described):
     place       its position in the order in which the application declares its operations
     code        the version of Python, and a hash of its functions
     arguments   the arguments that `changes.py` compares between two versions of the topology
+    first_grace   its `grace` in ms when its store was new, or when version 0.9 last started, which drops this field
     """
 
     name: str
@@ -62,6 +63,7 @@ class Operation(Described):
     place: int = 0
     code: str = ""
     arguments: dict[str, Any] = {}
+    first_grace: int | None = None
 
     def __str__(self) -> str:
         if self.operation in ("source", "sink"):
@@ -214,6 +216,13 @@ class Application(Described):
                     suffix = stored_name.removeprefix(operation.stores[0])  # such as "-left"
                     stored_names[operation.named + suffix] = stored_name
         return stored_names
+
+    def get_first_grace(self, store: str, default: int) -> int:
+        """Return the `first_grace` of the operation whose store has this name in the topology."""
+        for operation in self.operations():
+            if operation.named == store and operation.stores and operation.first_grace is not None:
+                return operation.first_grace
+        return default
 
     def stored(self) -> bytes:
         """Encode the description as JSON for Redis.
