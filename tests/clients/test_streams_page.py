@@ -15,6 +15,7 @@ from redbroker import Producer, RedBroker, WindowedKey
 from redbroker.streams.advice.shape_warnings import list_shape_warnings
 from redbroker.streams.declare.stream import Grouped, Stream
 from redbroker.streams.declare.table import GroupedTable, Table
+from redbroker.streams.declare.topology import find_plan
 from redbroker.streams.declare.windowed import Windowed
 from redbroker.streams.run.operators.process import KeyContext
 from tests.clients.conftest import Cluster
@@ -46,7 +47,7 @@ async def run_examples(page: str) -> dict[str, Any]:
         for test in re.findall(r"^def (test_\w+)", block, re.M):
             await asyncio.to_thread(names[test])
         apps += [value for value in names.values() if isinstance(value, RedBroker) and value not in apps]
-    assert [warning for app in apps for warning in list_shape_warnings(app.topology, "app")] == []
+    assert [warning for app in apps for warning in list_shape_warnings(find_plan(app.topology), "app")] == []
     return names
 
 
@@ -147,7 +148,7 @@ def test_an_example_starts_without_a_warning(example: Path) -> None:
     module = SimpleNamespace(**runpy.run_path(str(example)))
     app = module.app if hasattr(module, "app") else module.word_count("redis://127.0.0.1:1")
     assert app.topology.nodes
-    assert list_shape_warnings(app.topology, "app") == []
+    assert list_shape_warnings(find_plan(app.topology), "app") == []
 
 
 def test_the_reference_is_complete() -> None:

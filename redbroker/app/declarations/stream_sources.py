@@ -17,9 +17,10 @@ from redbroker.streams.declare.flow import add_source
 from redbroker.streams.declare.global_table import GlobalTable
 from redbroker.streams.declare.stream import Stream
 from redbroker.streams.declare.table import Table, add_table, add_versioned_table
-from redbroker.streams.declare.topology import Topology, detect_encoding
+from redbroker.streams.declare.topology import Topology
 from redbroker.streams.plan.durations import parse_duration_ms
 from redbroker.streams.plan.nodes import OnFailure, build_topology_error
+from redbroker.streams.state.values.encodings import detect_encoding
 from redbroker.streams.state.values.stored_fields import add_class_check
 
 if TYPE_CHECKING:

@@ -13,10 +13,12 @@ from redbroker.app.streams.distant_stores import DistantStores
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.client.connection import Connection
 from redbroker.engine.interface import require_redis
+from redbroker.streams.declare.topology import find_plan
 from redbroker.streams.state.query import StoreReads, Stores
 
 if TYPE_CHECKING:
     from redbroker.app.config import AppConfig
+    from redbroker.streams.plan.plan import Plan
     from redbroker.streams.state.description import Application
 
 
@@ -119,12 +121,14 @@ class Host:
         engine = require_redis(self.connection.engine)
         if self._stores is None or self._stores.engine is not engine:
             declared = self.declared
-            self._stores = Stores(engine, declared.application_id, declared.topology, on_change=self._follow_deployment)
+            plan = find_plan(declared.topology)
+            self._stores = Stores(engine, declared.application_id, plan, on_change=self._follow_deployment)
         return self._stores
 
-    def _follow_deployment(self, stored: Application) -> None:
-        """Update the names of the stores if this process only sends. One that runs streams keeps those of its start."""
+    def _follow_deployment(self, stored: Application) -> Plan:
+        """Return the plan for queries: a new one if this process only sends, and otherwise that of its start."""
         if self.declared.topology.nodes and self.instance.only_sends:
             from redbroker.app.streams.topics import follow_deployment
 
             follow_deployment(self.declared.topology, stored)
+        return find_plan(self.declared.topology)

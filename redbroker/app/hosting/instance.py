@@ -45,6 +45,7 @@ from redbroker.engine.interface import require_redis
 from redbroker.engine.startup import OnOutage, wait_for_storage
 from redbroker.engine.storage_url import format_storage_name, is_embedded, is_kafka
 from redbroker.settings.config import NotGivenNumber, Settings, SettingsError
+from redbroker.streams.declare.topology import find_plan
 
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
@@ -54,6 +55,7 @@ if TYPE_CHECKING:
     from redbroker.app.streams.runner import StreamRunner
     from redbroker.client.connection import Connection
     from redbroker.client.types import ConsumerRecord
+    from redbroker.streams.state.description import Application
 
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
@@ -494,6 +496,11 @@ class Instance:
         if declared.topology.nodes:
             await prepare(require_redis(engine), declared.application_id, declared.topology, only_sends=only_sends)
 
+    async def _recreate_stream_topics(self) -> Application:
+        """Create the missing topics while the streams run, and return their description as it is stored now."""
+        await self._create_topics()
+        return self._declared.topology.stored
+
     def _list_runner_factories(self) -> list[Callable[[], Runner]]:
         """Return a function for each runner that creates it, at the start and for each restart. Streams come last."""
         declared = self._declared
@@ -533,14 +540,14 @@ class Instance:
 
             factories.append(
                 lambda: StreamRunner(
-                    topology=declared.topology,
+                    plan=find_plan(declared.topology),
                     application_id=declared.application_id,
                     service_name=self.service_name,
                     connection=self.connection,
                     clock=sender.clock,
                     config=declared.config,
                     settings=self.stream_defaults | consumer_settings,
-                    create_topics=self._create_topics,
+                    create_topics=self._recreate_stream_topics,
                 )
             )
         return factories

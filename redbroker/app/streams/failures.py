@@ -26,8 +26,8 @@ from redbroker.streams.state.values.any_value import ANY, decode_value
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.client.clock import Clock
-    from redbroker.streams.declare.topology import Topology
     from redbroker.streams.plan.nodes import OnFailure, Source
+    from redbroker.streams.plan.plan import Plan
 
 
 log = logging.getLogger(get_earlier_logger_name(__name__))
@@ -80,18 +80,19 @@ def _format_sources(sources: Sequence[Source]) -> str:
 class StreamFailures(Failures):
     """Decides about failed records as the app has declared for each source, with `on_failure` and `dlq`."""
 
-    def __init__(self, topology: Topology, application_id: str, clock: Clock, after_max_ms: int) -> None:
-        self._topology = topology
+    def __init__(self, plan: Plan, application_id: str, clock: Clock, after_max_ms: int) -> None:
+        self._plan = plan
+        self.stored = plan.stored
         self._application_id = application_id
         self._clock = clock
         self._repetitions: dict[tuple[Source, Node], Repetition] = {}
         self._tracebacks = LoggedTracebacks()
         self.after_max_ms = after_max_ms
-        self.continues = any(source.on_failure != "raise" for source in topology.sources.values())
+        self.continues = any(source.on_failure != "raise" for source in plan.sources.values())
 
     def remove_duplicates(self, records: Sequence[ConsumerRecord]) -> Sequence[ConsumerRecord]:
         """Return the records of one partition without those that a reset skips, because they were resent."""
-        skipped = self._topology.stored.skipped.get(records[0].topic)
+        skipped = self.stored.skipped.get(records[0].topic)
         if not skipped:
             return records
         partition = records[0].partition
@@ -105,7 +106,7 @@ class StreamFailures(Failures):
     def report_deleted_originals(self, records: Sequence[ConsumerRecord], expected_offset: int) -> None:
         """Log the records whose resent copies a reset skips, and that are missing from `expected_offset` on."""
         topic = records[0].topic
-        originals = self._topology.stored.originals.get(topic)
+        originals = self.stored.originals.get(topic)
         if not originals:
             return
         partition = records[0].partition
@@ -136,9 +137,9 @@ class StreamFailures(Failures):
             if current.parents:
                 queue += current.causing_parents if only_causes else current.parents
                 continue
-            source = self._topology.sources[str(current.topic)]
+            source = self._plan.sources[str(current.topic)]
             if source.internal:
-                sink, _ = self._topology.internal[source.topic]
+                sink, _ = self._plan.internal[source.topic]
                 queue.append(sink)
             else:
                 upstream[current] = source
@@ -147,7 +148,7 @@ class StreamFailures(Failures):
     def find_repetition(self, origin: Source, failed: Node) -> Repetition:
         """Return what is repeated if a record of `origin` is sent again, after `failed` has dropped its result."""
         if (origin, failed) not in self._repetitions:
-            self._repetitions[origin, failed] = find_repetition(self._topology, origin, failed)
+            self._repetitions[origin, failed] = find_repetition(self._plan, origin, failed)
         return self._repetitions[origin, failed]
 
     def handle(

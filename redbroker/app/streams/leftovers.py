@@ -22,7 +22,7 @@ from redbroker.streams.state.values.windowed_key import remove_type_name
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
-    from redbroker.streams.declare.topology import Topology
+    from redbroker.streams.plan.plan import Plan
     from redbroker.streams.state.description import Application, SubtopologyDescription
 
 
@@ -106,12 +106,12 @@ class SingleStore(NamedTuple):
         return self.location
 
 
-async def check_samples(engine: Engine, topology: Topology, previous: Application, current: Application) -> None:
+async def check_samples(engine: Engine, plan: Plan, previous: Application, current: Application) -> None:
     """Decode up to `SAMPLES` entries of each store that the `previous` version has left.
 
     Raises ChangedClass if they do not fit their classes any more.
     """
-    for node in topology.nodes:
+    for node in plan.nodes:
         if node.joined_key is None:
             store_format = node.format
             names = node.stores[:1]  # the format describes the first store

@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from collections.abc import Collection, Mapping
 
-    from redbroker.streams.declare.topology import Topology
     from redbroker.streams.plan.nodes import Node, Source
+    from redbroker.streams.plan.plan import Plan
     from redbroker.streams.run.failures import Repetition
 
 ONE_TO_ONE = (
@@ -40,9 +40,9 @@ ROW_CARRIERS = ("source", "table", "to_stream", "group_by", "refer", "answer", "
 """Operations that only store a row or pass it on."""
 
 
-def find_repetition(topology: Topology, origin: Source, failed: Node) -> Repetition:
+def find_repetition(plan: Plan, origin: Source, failed: Node) -> Repetition:
     """Return what is repeated if a record of `origin` is sent again, after the node `failed` has dropped its result."""
-    children = _map_children(topology)
+    children = _map_children(plan)
     way = [node for node in _list_reached(children, [origin.node]) if failed in _list_reached(children, [node])]
     steps = [node for node in way if node is not failed]
     if _is_single(way, children):
@@ -54,19 +54,19 @@ def find_repetition(topology: Topology, origin: Source, failed: Node) -> Repetit
         repeated = _list_reached(children, [origin.node])
     if not repeated:
         return "nothing"
-    if origin.is_table and all(_is_idempotent(topology, node) for node in repeated):
+    if origin.is_table and all(_is_idempotent(plan, node) for node in repeated):
         return "row"
     return "results"
 
 
-def _map_children(topology: Topology) -> Mapping[Node, list[Node]]:
+def _map_children(plan: Plan) -> Mapping[Node, list[Node]]:
     """Return for each node those in which its records cause results, also through a topic that the app reads."""
     children: defaultdict[Node, list[Node]] = defaultdict(list)
-    for node in topology.nodes:
+    for node in plan.nodes:
         for parent in node.causing_parents:
             children[parent].append(node)
-        if node.operation == "sink" and node.topic in topology.sources:
-            children[node].append(topology.sources[node.topic].node)
+        if node.operation == "sink" and node.topic in plan.sources:
+            children[node].append(plan.sources[node.topic].node)
     return children
 
 
@@ -95,12 +95,12 @@ def _is_split(node: Node) -> bool:
     return node.operation == "branch" and not _is_split(node.parents[0])
 
 
-def _is_idempotent(topology: Topology, node: Node) -> bool:
+def _is_idempotent(plan: Plan, node: Node) -> bool:
     """Return whether a node keeps its results if it gets a row again, and all nodes before it do so, too."""
     if node.operation == "sink":
         is_table_output = node.parents[0].operation == "to_stream"
-        return is_table_output or node.topic in topology.internal
+        return is_table_output or node.topic in plan.internal
     if node.operation in ROW_CARRIERS:
         return True
-    row_sources = [source.node for source in topology.sources.values() if source.has_row_changes]
+    row_sources = [source.node for source in plan.sources.values() if source.has_row_changes]
     return node.is_table and all(parent.is_table or parent in row_sources or parent.original for parent in node.parents)

@@ -42,9 +42,9 @@ from redbroker.engine.groups.service_reports import Flow
 from redbroker.engine.interface import require_redis
 from redbroker.engine.streams.stored_task import LOST
 from redbroker.streams.advice.shape_warnings import list_shape_warnings
-from redbroker.streams.declare.topology import Topology
 from redbroker.streams.plan.continuation import check_partition
 from redbroker.streams.plan.nodes import Subtopology
+from redbroker.streams.plan.plan import Plan
 from redbroker.streams.run.batch_size import Turns
 from redbroker.streams.run.counts import COMMITS, Counts
 from redbroker.streams.run.outputs.delivery import SENT
@@ -54,6 +54,7 @@ from redbroker.streams.run.tasks.sizes import StoreSizes
 from redbroker.streams.run.tasks.task import Task
 from redbroker.streams.run.tasks.upstream import Upstream
 from redbroker.streams.run.tasks.waiter import BLOCKED_MIN_DELAY_S
+from redbroker.streams.state.description import Application
 from redbroker.streams.state.stores.cache import CacheLimit
 from redbroker.streams.state.values.serdes import SchemaSerde
 
@@ -90,7 +91,7 @@ class StreamRunner(Runner, RebalanceListener):
 
     def __init__(
         self,
-        topology: Topology,
+        plan: Plan,
         *,
         application_id: str,
         service_name: str,
@@ -98,27 +99,28 @@ class StreamRunner(Runner, RebalanceListener):
         clock: Clock,
         config: StreamsConfig,
         settings: Mapping[str, Any],
-        create_topics: Callable[[], Awaitable[None]],
+        create_topics: Callable[[], Awaitable[Application]],
     ) -> None:
         self.application_id = application_id
         self.name = f"The streams of {application_id}"
         self._connection = connection
         self._clock = clock
-        self._topology = topology
+        self._plan = plan
+        self._stored = plan.stored
         self._create_topics = create_topics
         self._create_topics_lock = asyncio.Lock()
-        subtopologies = topology.subtopologies()
+        subtopologies = plan.subtopologies
         self._subtopologies: dict[str, Subtopology] = {}  # by the topics that they read
         for subtopology in subtopologies:
             for source in subtopology.sources:
                 self._subtopologies[source.topic] = subtopology
-        self._internal = frozenset(topology.internal)
+        self._internal = frozenset(plan.internal)
         self._cache = CacheLimit(config.state_cache_bytes)
         self._turns = Turns()
         otel_api = load_opentelemetry()
         self._spans = None if otel_api is None else StreamSpans(otel_api, application_id)
-        self.failures = StreamFailures(topology, application_id, clock, config.timestamp_after_max_ms)
-        for warning in list_shape_warnings(topology, application_id, strict_order=config.strict_order):
+        self.failures = StreamFailures(plan, application_id, clock, config.timestamp_after_max_ms)
+        for warning in list_shape_warnings(plan, application_id, strict_order=config.strict_order):
             log.warning("%s", warning)
         self._engine = require_redis(connection.engine)
         in_flight_ms = 0 if isinstance(clock, ManualClock) else LIVE_MS  # the clock of a test stands still meanwhile
@@ -151,7 +153,7 @@ class StreamRunner(Runner, RebalanceListener):
         self.consumer.subscribe(self._subtopologies, listener=self)
         loops = [self._read_records(), self._commit_regularly(), self._keep_topics(), self.sizes.measure_regularly()]
         loops += self._watch_commits(), self._check_commits_regularly()
-        if any(source.internal for source in self._topology.sources.values()):
+        if any(source.internal for source in self._plan.sources.values()):
             loops += self._follow_upstream(), purge_regularly(self._engine, self.tasks)
         return [self._supervisor.start(loop) for loop in loops]
 
@@ -167,10 +169,10 @@ class StreamRunner(Runner, RebalanceListener):
 
     def count_records(self) -> list[tuple[Flow, int]]:
         """Return the records that this process has read from each source, and stored in each topic, for the map."""
-        written = {node.topic: 0 for node in self._topology.nodes if node.operation == "sink" and node.topic}
+        written = {node.topic: 0 for node in self._plan.nodes if node.operation == "sink" and node.topic}
         written |= {topic: count for (topic, event), count in self._counts.items() if event == SENT}
-        counts = [(Flow(topic), count) for topic, count in written.items() if topic not in self._topology.internal]
-        for topic, source in self._topology.sources.items():
+        counts = [(Flow(topic), count) for topic, count in written.items() if topic not in self._plan.internal]
+        for topic, source in self._plan.sources.items():
             if not source.internal:
                 flow = Flow(topic, self.application_id, source.dlq or "")
                 counts.append((flow, self._counts[source.node.name, "records"]))
@@ -496,14 +498,13 @@ class StreamRunner(Runner, RebalanceListener):
     async def _recreate_missing_topics(self) -> None:
         """Create the topics of the app again if one was deleted: internal ones with the partitions that they had."""
         topics = self._engine.topics
-        topic_names = {node.topic for node in self._topology.nodes} | {
-            source.dlq for source in self._topology.sources.values()
-        }
+        topic_names = {node.topic for node in self._plan.nodes} | {source.dlq for source in self._plan.sources.values()}
         async with self._create_topics_lock:
             missing = sorted(name for name in topic_names if name and topics.get(name) is None)
             if missing:
                 log.warning("Topics of the streams were deleted, and are created again: %s", ", ".join(missing))
-                await self._create_topics()
+                self._stored = await self._create_topics()  # a reset can have changed the description
+                self.failures.stored = self._stored
 
     async def _open_task(self, task: Task) -> None:
         """Make this process the owner of a task in Redis, and start reading the task's partitions.
@@ -568,11 +569,11 @@ class StreamRunner(Runner, RebalanceListener):
         topic, partition = topic_partition
         if topic in self._internal:
             await consumer.seek_to_beginning(topic_partition)
-        elif topic in self._topology.stored.starts:
-            reset_offsets = self._topology.stored.starts[topic]
+        elif topic in self._stored.starts:
+            reset_offsets = self._stored.starts[topic]
             offset = reset_offsets[partition] if partition < len(reset_offsets) else 0
             await consumer.seek(topic_partition, offset)
-            if offset and self._topology.sources[topic].is_read_twice:
+            if offset and self._plan.sources[topic].is_read_twice:
                 log.warning(
                     "%s:%d is a stream and a table, and begins at offset %d after a reset. The table lacks earlier"
                     " rows. Fix: reset the app to the start.",
@@ -610,7 +611,7 @@ class StreamRunner(Runner, RebalanceListener):
         for subtopology, partition in self._find_tasks(partitions):
             self._pause_task(subtopology, partition)
             try:
-                check_partition(self._topology.stored, subtopology.name, partition)
+                check_partition(self._stored, subtopology.name, partition)
             except KafkaError as error:
                 self._supervisor.fail(error)
                 return

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from redbroker.app.calls.shared_name import describe_shared_name
@@ -21,10 +22,10 @@ from redbroker.app.topics.own_topics import (
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.streams.applications import Applications
 from redbroker.machines.consumer_group import ConsumerGroup
-from redbroker.streams.declare.topology import Topology
-from redbroker.streams.plan.continuation import adopt, adopt_topics
+from redbroker.streams.declare.topology import Topology, find_plan, keep_plan
 from redbroker.streams.plan.nodes import Node, build_topology_error
-from redbroker.streams.plan.stored_layout import lay_out_as_before
+from redbroker.streams.plan.plan import Plan
+from redbroker.streams.plan.steps import adopt_state, make_plan
 from redbroker.streams.state.description import Application, read_application
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ async def create_joined_topics(engine: Engine, topology: Topology, declared: Map
 
     The cluster's `num.partitions` may have changed since those were created. If none exists, `partitions=` decides.
     """
-    for joined_topics in topology._list_joined_topics():
+    for joined_topics in find_plan(topology).list_joined_topics():
         missing_names = []
         partition_counts = set()
         for name in joined_topics:
@@ -60,10 +61,10 @@ async def create_joined_topics(engine: Engine, topology: Topology, declared: Map
                 await engine.topics.ensure(name, partition_count, declared[name].configs)
 
 
-async def prepare(engine: Engine, application_id: str, topology: Topology, *, only_sends: bool = False) -> None:
-    """Compare the topology with the stored one, store its description, and create its topics.
+async def prepare(engine: Engine, application_id: str, topology: Topology, *, only_sends: bool = False) -> Plan:
+    """Make the plan that continues the stored state, store its description, and create its topics. Return the plan.
 
-    `topology` gets the names that its subtopologies, stores and internal topics have in Redis. Raises
+    It has the names that subtopologies, stores and internal topics have in Redis, and `topology` remembers it. Raises
     STREAMS_INVALID_TOPOLOGY if it is wrong or cannot continue with the stored state. Then no description is stored.
 
     A process that `only_sends` runs no streams, so it replaces no stored description: it only gets the names for its
@@ -72,32 +73,22 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
     """
     partition_counts: dict[str, int] = {}
     warnings: list[str] = []
-    own_sources = [source for source in topology.sources.values() if not source.internal]
-    tables = sorted(source.topic for source in own_sources if source.is_table and not source.is_read_twice)
 
     async def adopt_stored(stored: bytes | None) -> bytes:
-        """Cut the topology's cycles so that it fits the `stored` description, and return the description to store.
+        """Make the plan that fits the `stored` description, and return the description to store.
 
         This is called again if another process changes the description meanwhile.
         """
         previous = Application(id=application_id) if stored is None else read_application(application_id, stored)
-        topology.names = {}
-        lay_out_as_before(topology, previous)
-        internal_topics, must_be_empty = adopt_topics(previous, topology.describe(application_id))
-        topology.move_topics(internal_topics)
-        partition_counts.update(await _plan_partition_counts(engine, topology))
-        warnings[:] = _check_partition_counts(topology, partition_counts)
-        part_names, current = adopt(previous, topology.describe(application_id, partition_counts), warnings.append)
-        for topic, needs_stop in must_be_empty.items():
+        plan = make_plan(topology, previous)
+        partition_counts.update(await _plan_partition_counts(engine, plan))
+        warnings[:] = _check_partition_counts(plan, partition_counts)
+        plan = adopt_state(plan, previous, partition_counts, warnings.append)
+        for topic, needs_stop in plan.must_be_empty.items():
             await check_topic_is_drained(engine, previous, topic, needs_stop)
-        await check_samples(engine, topology, previous, current)
-        topology.names = part_names
-        topology.stored = current
-        topology.stored.is_sorted = True
-        topology.stored.tables = tables
-        # Tables are read from their beginning, so drop the start offsets that a reset has stored for them.
-        topology.stored.starts |= {name: [] for name in tables if name in topology.stored.starts}
-        return topology.stored.stored()  # the description, encoded as bytes
+        await check_samples(engine, plan, previous, plan.stored)
+        keep_plan(topology, plan)
+        return plan.stored.stored()  # the description, encoded as bytes
 
     applications = Applications(engine.storage, engine.durability, engine.settings.key_prefix)
     if only_sends and (deployed := await applications.read(application_id)) is not None:
@@ -108,8 +99,10 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
         for warning in warnings:
             log.warning("%s", warning)
         await _log_if_name_is_shared(engine, application_id, topology)
-        await _create_internal_topics(engine, topology, partition_counts)
-    await _create_named_topics(engine, topology)
+        await _create_internal_topics(engine, find_plan(topology), partition_counts)
+    plan = find_plan(topology)
+    await _create_named_topics(engine, plan)
+    return plan
 
 
 async def _log_if_name_is_shared(engine: Engine, application_id: str, topology: Topology) -> None:
@@ -132,14 +125,10 @@ def follow_deployment(topology: Topology, stored: Application) -> None:
     """
     parts = [*topology.stored.parts, *stored.parts]
     partition_counts = {topic: part.partitions for part in parts for topic in part.topics}
-    topology.names = {}
     try:
-        lay_out_as_before(topology, stored)
-        internal_topics, _ = adopt_topics(stored, topology.describe(stored.id))
-        topology.move_topics(internal_topics)
-        topology.names, topology.stored = adopt(stored, topology.describe(stored.id, partition_counts))
+        keep_plan(topology, adopt_state(make_plan(topology, stored), stored, partition_counts))
     except KafkaError:
-        topology.stored = Application(id=stored.id)
+        keep_plan(topology, replace(make_plan(topology), stored=Application(id=stored.id)))
         message = "The streams of %s run with code that does not fit this process, which only sends. Fix: update it"
         log.warning(message, stored.id)
 
@@ -156,20 +145,20 @@ def _advise_sender() -> Iterator[None]:
         raise KafkaError(error.code, f"{error.message.removesuffix('.')}. {advice}") from None
 
 
-async def _create_internal_topics(engine: Engine, topology: Topology, partition_counts: Mapping[str, int]) -> None:
+async def _create_internal_topics(engine: Engine, plan: Plan, partition_counts: Mapping[str, int]) -> None:
     """Create the internal topics that do not exist. Those that exist get the configs that they need and lack."""
     topics = engine.topics
-    for name in topology.internal:
+    for name in plan.internal:
         # An internal topic must accept the largest record that the app can read from a source.
         configs = {**WORK_TOPIC_CONFIGS, "max.message.bytes": READABLE_BYTES}
         internal_topic = await topics.ensure(name, partition_counts[name], configs)
         await add_missing_work_configs(topics, internal_topic)
 
 
-async def _create_named_topics(engine: Engine, topology: Topology) -> None:
+async def _create_named_topics(engine: Engine, plan: Plan) -> None:
     """Create the other topics that do not exist. Dead-letter topics that exist get the configs that they lack."""
     topics = engine.topics
-    for source in topology.sources.values():
+    for source in plan.sources.values():
         if source.dlq is not None:
             source_topic = await topics.ensure(source.topic)
             max_bytes = max(source_topic.max_message_bytes + FAILURE_BYTES_MAX, READABLE_BYTES)
@@ -178,8 +167,8 @@ async def _create_named_topics(engine: Engine, topology: Topology) -> None:
                 topics, source.dlq, source_topic.partitions, configs, sources=[source_topic]
             )
             await add_missing_configs(topics, dlq_topic, configs)
-    for node in topology.nodes:
-        if node.topic is not None and node.topic not in topology.internal:
+    for node in plan.nodes:
+        if node.topic is not None and node.topic not in plan.internal:
             await topics.ensure(node.topic)
 
 
@@ -193,12 +182,12 @@ async def has_earlier_version(engine: Engine, application_id: str) -> bool:
     return stored is not None and not read_application(application_id, stored).is_sorted
 
 
-def _check_partition_counts(topology: Topology, partition_counts: Mapping[str, int]) -> list[str]:
+def _check_partition_counts(plan: Plan, partition_counts: Mapping[str, int]) -> list[str]:
     """Raise STREAMS_INVALID_TOPOLOGY if joined topics have different numbers of partitions.
 
     Return a warning for each `partitions=` that has no effect, because its internal topic exists with another number.
     """
-    for joined_topics in topology._list_joined_topics():
+    for joined_topics in plan.list_joined_topics():
         joined_counts = {name: partition_counts[name] for name in joined_topics}
         if len(set(joined_counts.values())) > 1:
             numbers = ", ".join(f"{name} has {count}" for name, count in joined_counts.items())
@@ -208,12 +197,12 @@ def _check_partition_counts(topology: Topology, partition_counts: Mapping[str, i
             )
     return [
         f"{topic} keeps its {partition_counts[topic]} partitions. It gets {declared_count} when the app is reset."
-        for topic, (_, declared_count) in topology.internal.items()
+        for topic, (_, declared_count) in plan.internal.items()
         if isinstance(declared_count, int) and declared_count != partition_counts[topic]
     ]
 
 
-async def _plan_partition_counts(engine: Engine, topology: Topology) -> dict[str, int]:
+async def _plan_partition_counts(engine: Engine, plan: Plan) -> dict[str, int]:
     """Return how many partitions each topic that the topology reads has, or will get.
 
     Missing source topics are created.
@@ -225,16 +214,16 @@ async def _plan_partition_counts(engine: Engine, topology: Topology) -> dict[str
     # For each node, the most partitions of any topic that leads to it. One pass is enough, because parents come before
     # their children, and a sink comes before the source of its topic.
     largest_source: dict[Node, int] = {}
-    for node in topology.nodes:
+    for node in plan.nodes:
         if node.parents:
             largest_source[node] = max(largest_source[parent] for parent in node.parents)
         else:
-            if node.topic is not None and node.topic not in topology.internal:
+            if node.topic is not None and node.topic not in plan.internal:
                 partition_counts[node.topic] = (await engine.topics.ensure(node.topic)).partitions
             largest_source[node] = partition_counts.get(node.topic or "", 1)
-        if node.operation == "sink" and node.topic in topology.internal:
+        if node.operation == "sink" and node.topic in plan.internal:
             existing = await engine.topics.find(node.topic)
-            _, declared = topology.internal[node.topic]
+            _, declared = plan.internal[node.topic]
             if existing is not None:
                 partition_counts[node.topic] = existing.partitions
             elif isinstance(declared, int):
@@ -243,7 +232,7 @@ async def _plan_partition_counts(engine: Engine, topology: Topology) -> dict[str
                 partition_counts[node.topic] = largest_source[declared or node]
                 flexible_topics.add(node.topic)
     # Flexible topics get the same number as the fixed ones with which they are joined.
-    for joined_topics in topology._list_joined_topics():
+    for joined_topics in plan.list_joined_topics():
         topics = set(joined_topics)
         fixed_topics = topics - flexible_topics
         shared_count = max(partition_counts[topic] for topic in fixed_topics or topics)

@@ -11,35 +11,35 @@ from typing import TYPE_CHECKING
 
 from redbroker.streams.plan.delays import list_senders
 from redbroker.streams.plan.joined_windows import list_window_join_warnings
+from redbroker.streams.plan.layout.cutting import list_uncertain_topics, list_uncut_joins
 from redbroker.streams.plan.lookups import list_lookup_warnings
 from redbroker.streams.plan.timing import Timing, needs_time_order
 from redbroker.streams.run.tasks.deadlines import find_deadlines
 
 if TYPE_CHECKING:
-    from redbroker.streams.declare.topology import Topology
     from redbroker.streams.plan.nodes import Node
+    from redbroker.streams.plan.plan import Plan
 
 
-def list_shape_warnings(topology: Topology, application_id: str, *, strict_order: bool = False) -> list[str]:
+def list_shape_warnings(plan: Plan, application_id: str, *, strict_order: bool = False) -> list[str]:
     """Return a warning, with its fix, for each part of a topology whose results can differ from those of SQL."""
-    topology.subtopologies()  # this adds the copies, and sets the delays of internal topics
-    warnings = _list_cycle_warnings(topology, application_id)
-    warnings += _list_own_topic_warnings(topology)
-    warnings += list_lookup_warnings(topology)
-    warnings += list_order_warnings(topology)
-    warnings += list_window_join_warnings(topology.nodes)
-    warnings += _list_quiet_expiry_warnings(topology)
+    warnings = _list_cycle_warnings(plan, application_id)
+    warnings += _list_own_topic_warnings(plan)
+    warnings += list_lookup_warnings(plan)
+    warnings += list_order_warnings(plan)
+    warnings += list_window_join_warnings(plan.nodes)
+    warnings += _list_quiet_expiry_warnings(plan)
     if not strict_order:
-        warnings += _list_late_expiry_warnings(topology)
+        warnings += _list_late_expiry_warnings(plan)
     return warnings
 
 
-def _list_cycle_warnings(topology: Topology, application_id: str) -> list[str]:
+def _list_cycle_warnings(plan: Plan, application_id: str) -> list[str]:
     """Return one warning if stored state keeps the app from cutting its cycles of internal topics."""
-    topics = topology.uncertain()
+    topics = list_uncertain_topics(plan)
     if not topics:
         return []
-    joins = topology._list_uncut_joins()
+    joins = list_uncut_joins(plan)
     return [
         f"In a replay, records of {', '.join(topics)} can be processed after later ones, so results can differ. Lag"
         f" has the same effect. The stored state keeps the join or merge {', '.join(joins)} in a task that cannot wait"
@@ -47,28 +47,28 @@ def _list_cycle_warnings(topology: Topology, application_id: str) -> list[str]:
     ]
 
 
-def _list_own_topic_warnings(topology: Topology) -> list[str]:
+def _list_own_topic_warnings(plan: Plan) -> list[str]:
     """Return a warning for each topic that the app writes with `to`, and reads again where time matters."""
-    written_topics = {node.topic for node in topology.nodes if node.operation == "sink"}
+    written_topics = {node.topic for node in plan.nodes if node.operation == "sink"}
     return [
         f"The app writes {source.topic} and reads it again, but waits only for the senders of internal topics. So its"
         " records can be processed after later ones, and results can differ. Fix: go on with the stream itself, as in"
         " stream.to_table() or stream.repartition()"
-        for source in topology.sources.values()
+        for source in plan.sources.values()
         if source.topic in written_topics and source.depends_on_time and not source.internal
     ]
 
 
-def _list_quiet_expiry_warnings(topology: Topology) -> list[str]:
+def _list_quiet_expiry_warnings(plan: Plan) -> list[str]:
     """Return a warning for each grouping of rows with `ttl` that do not expire while their partition is quiet.
 
     Such a partition does not follow the time of the others: if its producer is only behind, it would lose rows that
     its next records need. It does follow if the groups have a deadline, or if it waits for tasks upstream.
     Groups that have a deadline only with `strict_order` get the warning of `_list_late_expiry_warnings`.
     """
-    subtopologies = topology.subtopologies()
+    subtopologies = plan.subtopologies
     deadlines = find_deadlines(Timing(subtopologies), strict_order=True)
-    partition_counts = {part.name: part.partitions for part in topology.stored.parts}
+    partition_counts = {part.name: part.partitions for part in plan.stored.parts}
     warnings = []
     for subtopology in subtopologies:
         if partition_counts.get(subtopology.name) == 1 or any(source.is_awaited for source in subtopology.sources):
@@ -83,13 +83,13 @@ def _list_quiet_expiry_warnings(topology: Topology) -> list[str]:
     return warnings
 
 
-def _list_late_expiry_warnings(topology: Topology) -> list[str]:
+def _list_late_expiry_warnings(plan: Plan) -> list[str]:
     """Return a warning for each internal topic whose expiries are in time only with `strict_order`.
 
     No task can count these: while a partition is quiet, it sends nothing that could be out of order.
     """
-    timing = Timing(topology.subtopologies())
-    partition_counts = {part.name: part.partitions for part in topology.stored.parts}
+    timing = Timing(plan.subtopologies)
+    partition_counts = {part.name: part.partitions for part in plan.stored.parts}
     warnings = []
     for topic, deadlines in find_deadlines(timing, strict_order=True).items():
         sender = timing.sender_by_topic[topic]
@@ -127,13 +127,13 @@ def _list_expiring_group_topics(nodes: Iterable[Node]) -> list[str]:
     return topics
 
 
-def list_order_warnings(topology: Topology) -> list[str]:
+def list_order_warnings(plan: Plan) -> list[str]:
     """Return a warning, with its fix, for each operation that needs the order of time, and does not get it."""
     return [
         f"{node.name} depends on the order of its records, but some come after later ones: a merge or join before it"
         " passes on delayed results and others. Fix: if the order matters, use an aggregate that does not depend on"
         " it: a window in place of timers or ttl, and in place of to_table a reduce that keeps the later value"
-        for node in _find_unordered_state(topology.nodes, topology._get_sinks_by_source())
+        for node in _find_unordered_state(plan.nodes, plan.sinks_by_source)
     ]
 
 
@@ -141,7 +141,7 @@ def _find_unordered_state(nodes: Iterable[Node], sinks: Mapping[Node, Node]) -> 
     """Return the operations that depend on the order of their records, and get delayed records mixed with others.
 
     These are `process`, `to_table` and stores with `ttl`, behind an outer join, or behind a merge or join of streams
-    that has a delayed input. The arguments are those of `delays.set_source_delays`.
+    that has a delayed input.
     """
     delayed: set[Node] = set()  # the nodes whose results can have been held back
     mixed: set[Node] = set()  # and those where such results come after later ones

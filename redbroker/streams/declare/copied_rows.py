@@ -1,4 +1,4 @@
-"""The nodes that store the copy of a table, as a foreign-key join needs of its own: see `layout/cycles.py`."""
+"""The nodes that store the copy of a table, as a foreign-key join needs of its own: see `plan/layout/cycles.py`."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.declare.flow import Flow
+from redbroker.streams.plan.graph import Graph, find_node
 from redbroker.streams.plan.joined_windows import compute_copy_retention_ms
 from redbroker.streams.plan.nodes import StoreFormat
 from redbroker.streams.run.operators.early_responses import Numbering, OrderedResponses
@@ -24,20 +25,21 @@ if TYPE_CHECKING:
     from redbroker.streams.state.values.serdes import Serde
 
 
-def make_copy_operator(task: TaskContext, copy: Node, table: Flow[Any, Any], *, with_old: bool) -> Operator:
-    """Create the operator of the node `copy`, which stores the rows of `table` for as long as the table has them."""
-    kept_ms = compute_copy_retention_ms(copy, table._app.topology.nodes)
+def make_copy_operator(task: TaskContext, copy: str, table: Flow[Any, Any], *, with_old: bool) -> Operator:
+    """Create the operator of the copy with this name, which keeps each row for as long as `table` has it."""
+    kept_ms = compute_copy_retention_ms(task.plan.get_node(copy), task.plan.nodes)
     if kept_ms is None:
-        return TableSource(task, copy.name, table._key, table._value, with_old)
-    return WindowCopy(task, copy.name, table._key, table._value, with_old, kept_ms)
+        return TableSource(task, copy, table._key, table._value, with_old)
+    return WindowCopy(task, copy, table._key, table._value, with_old, kept_ms)
 
 
 def make_copied_table(
-    task: TaskContext, copy: Node, table: Flow[Any, Any], make_view: Callable[[TaskContext], View]
+    task: TaskContext, copy: str, table: Flow[Any, Any], make_view: Callable[[TaskContext], View]
 ) -> CopiedTable:
     """Return the object with which a task reads `table` for its partial `copy`. `make_view` is that of the table."""
-    sender = next(part for part in table._app.topology.subtopologies() if table._node in part.nodes)
-    return CopiedTable(copy.name, table._key, table._value, lambda: task.open_other_task(sender), make_view)
+    original = task.plan.get_node(table._node.name)
+    sender = next(part for part in task.plan.subtopologies if original in part.nodes)
+    return CopiedTable(copy, table._key, table._value, lambda: task.open_other_task(sender), make_view)
 
 
 @dataclass
@@ -54,20 +56,20 @@ class ReferringRows:
     referring: Node
     response: Serde
 
-    def add_copy(self, label: str) -> Node:
+    def add_copy(self, draft: Graph, label: str) -> Node:
         """Number the changes of the table before they are subscribed, and add a stored copy of them. Return that."""
-        table = self.table
+        table = self.table._in_draft(draft)
         key = table._key
         value = table._value
         numbering: Node = table._add_node(
-            "number", lambda task: Numbering(task, str(source.topic)), name=f"{label}-number"
+            "number", lambda task: Numbering(task, str(task.plan.get_node(source.name).topic)), name=f"{label}-number"
         )
         numbering.original = table._node
-        self.referring.parents = (numbering,)
+        find_node(draft, self.referring.name).parents = (numbering,)
         source = Flow(table._app, numbering, key, value)._send_to_copy_topic(label, is_table=True)
-        copy: Node = Flow(table._app, source)._add_node(
+        copy = Flow(table._app, source)._add_node(
             "table",
-            lambda task: make_copy_operator(task, copy, table, with_old=True),
+            lambda task: make_copy_operator(task, label, table, with_old=True),
             name=label,
             stores=(label,),
             format=StoreFormat(key, value),

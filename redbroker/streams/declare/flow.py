@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeAlias
 
 from typing_extensions import TypeVar
 
-from redbroker.streams.declare.topology import Topology, detect_encoding
-from redbroker.streams.plan.nodes import Node, Source, StoreFormat, build_topology_error
+from redbroker.streams.plan.graph import Graph, find_node
+from redbroker.streams.plan.nodes import InternalTopic, Node, Source, StoreFormat, build_topology_error
 from redbroker.streams.run.operator import Operator
 from redbroker.streams.run.operators.copy_sink import CopySink
 from redbroker.streams.run.operators.sink import Sink
+from redbroker.streams.state.values.encodings import detect_encoding
 from redbroker.streams.state.values.own_types import Types
 from redbroker.streams.state.values.serdes import JSON, TEXT, Serde
 
@@ -33,7 +35,9 @@ MakeOperator = Callable[["TaskContext"], Operator]
 class App(Protocol):
     """What streams and tables need of the app."""
 
-    topology: Topology
+    @property
+    def topology(self) -> Graph:
+        """The graph to which they add their nodes."""
 
     @property
     def application_id(self) -> str:
@@ -41,6 +45,23 @@ class App(Protocol):
 
     def serdes(self, topic: str) -> tuple[Serde, Serde]:
         """Return the serdes with which `to` encodes keys and values for a topic."""
+
+
+@dataclass(frozen=True)
+class DraftApp:
+    """Stands in for an app, so that the nodes of a copy go to the draft of a plan, and not to the declaration."""
+
+    app: App
+    topology: Graph
+
+    @property
+    def application_id(self) -> str:
+        """The name of the application."""
+        return self.app.application_id
+
+    def serdes(self, topic: str) -> tuple[Serde, Serde]:
+        """Return the serdes with which `to` encodes keys and values for a topic."""
+        return self.app.serdes(topic)
 
 
 class Flow(Generic[K, V]):
@@ -101,21 +122,24 @@ class Flow(Generic[K, V]):
         `partitions` is the topic's number of partitions, or a node with whose records the topic must be co-partitioned.
         With None, the number is chosen when the app starts.
         """
-        # When the app starts, `Topology.move_topics` may replace this topic. So the sink reads `node.topic` only later.
-        topic = f"{self._app.application_id}-{label}"
+        topic = f"{self._app.application_id}-{label}"  # the plan can have the topic of an earlier version instead
         node: Node = self._add_node(
             "sink",
-            lambda task: sink(task, str(node.topic), key, value, internal=True),
+            lambda task: sink(task, str(task.plan.get_node(node.name).topic), key, value, internal=True),
             name=f"{label}-sink",
             topic=topic,
         )
         node.arguments = {"topic": topic, "encodings": [detect_encoding(key), detect_encoding(value)]}
-        self._app.topology.internal[topic] = node, partitions
+        self._app.topology.internal[topic] = InternalTopic(node, partitions)
         return topic
 
-    def _add_copy(self, label: str) -> Node:
+    def _in_draft(self, draft: Graph) -> Flow[K, V]:
+        """Return the flow of these records in the draft of a plan. Operations that are added to it go there."""
+        return Flow(DraftApp(self._app, draft), find_node(draft, self._node.name), self._key, self._value)
+
+    def _add_copy(self, draft: Graph, label: str) -> Node:
         """Add the nodes that bring these records to another subtopology, and return the last one: `Node.add_copy`."""
-        return self._send_to_copy_topic(label, is_table=False)
+        return self._in_draft(draft)._send_to_copy_topic(label, is_table=False)
 
     def _send_to_copy_topic(self, label: str, *, is_table: bool, sink: Callable[..., Operator] = CopySink) -> Node:
         """Add an internal topic that gets all records in the partitions that they have now. Return its source node."""

@@ -25,7 +25,6 @@ from redbroker.streams.state.stores.view import RowLookup
 
 if TYPE_CHECKING:
     from redbroker.engine.keys import TaskKeys
-    from redbroker.streams.declare.topology import Topology
     from redbroker.streams.run.context import TaskContext
     from redbroker.streams.state.records import Records
 
@@ -62,7 +61,6 @@ class GlobalRows(RowLookup):
         join: str,
         table: GlobalTable[Any, Any],
         task: TaskContext,
-        topology: Topology,
         on: Callable[[Any, Any], Any],
     ) -> None:
         self._join = join
@@ -70,7 +68,7 @@ class GlobalRows(RowLookup):
         self._are_keys_checked = False
         self._is_complete = False
         self._table = table
-        self._stores = Stores(task.engine, task.application_id, topology, task.reads)
+        self._stores = Stores(task.engine, task.application_id, task.plan, task.reads)
         self._query = Query(lambda: self._stores, table.store)
 
     async def look_up(self, records: Records) -> list[Any]:

@@ -19,14 +19,14 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias, TypedDict, T
 from redbroker.base.arguments import check_whole_number
 from redbroker.base.durations import Span
 from redbroker.engine.metadata.topic import check_topic_argument
+from redbroker.streams.advice.missed_changes import MissedChanges
 from redbroker.streams.declare.flow import Flow, K, New, Result, V, add_source
 from redbroker.streams.declare.global_table import GlobalRows, GlobalTable
 from redbroker.streams.declare.table import Table, add_stored_table, add_table
-from redbroker.streams.declare.topology import detect_encoding
 from redbroker.streams.declare.windowed import Windowed
 from redbroker.streams.plan.durations import parse_duration_ms
 from redbroker.streams.plan.joins import How, Joiner, JoinWindow, build_join_window, check_join_arguments
-from redbroker.streams.plan.lookups import describe_lookup, list_table_stores, plan_lookups
+from redbroker.streams.plan.lookups import describe_lookup, list_table_stores
 from redbroker.streams.plan.nodes import Delay, Node, StoreFormat, build_topology_error
 from redbroker.streams.plan.windows import Windows, check_windows
 from redbroker.streams.run.functions import (
@@ -43,13 +43,13 @@ from redbroker.streams.run.operators.aggregate import Aggregate
 from redbroker.streams.run.operators.branch import Branch
 from redbroker.streams.run.operators.delayed_lookup import DelayedLookup
 from redbroker.streams.run.operators.map_async import MapAsync
-from redbroker.streams.run.operators.missed_changes import MissedChanges
 from redbroker.streams.run.operators.process import KeyContext, Process
 from redbroker.streams.run.operators.sink import Sink, SinkByRecord
 from redbroker.streams.run.operators.stream_join import StreamJoin
 from redbroker.streams.run.operators.table_lookup import TableLookup
 from redbroker.streams.run.tombstones import NoneGuard, NoneRule
 from redbroker.streams.state.records import Records
+from redbroker.streams.state.values.encodings import detect_encoding
 from redbroker.streams.state.values.serdes import CustomSerde, Serde
 from redbroker.streams.state.values.shapes import add_json_fallback
 from redbroker.streams.state.values.windowed_key import WindowedSerde
@@ -183,7 +183,7 @@ class Stream(Flow[K, V]):
         if concurrency < 1:
             raise build_topology_error(f"concurrency={concurrency} calls no function. Fix: use at least 1")
         call = adapt_to_key(function, allow_async=True)
-        rule = NoneRule(self._app.topology, function)
+        rule = NoneRule(function)
         node: Node = self._add_node(
             "map_async", lambda task: MapAsync(call, concurrency, rule.bind(task, node)), name=name
         )
@@ -222,7 +222,7 @@ class Stream(Flow[K, V]):
         large, small = orders.branch(lambda order: order["amount"] > 100)
         """
         tests = [adapt_to_batch(predicate) for predicate in predicates]
-        rules = [NoneRule(self._app.topology, predicate) for predicate in predicates]
+        rules = [NoneRule(predicate) for predicate in predicates]
         node: Node = self._add_node("branch", lambda task: Branch(tests, [rule.bind(task, node) for rule in rules]))
         split = Stream(self._app, node, self._key, self._value, self._rekeyed)
         # Each branch is a child node that only forwards. The extra one gets the records that match no predicate.
@@ -572,8 +572,8 @@ class Stream(Flow[K, V]):
                 task,
                 rows=rows.view(task),
                 joiner=task.left_out.wrap_joiner(label, joiner),
-                stores=list_table_stores(node.parents[1]),
-                missed=MissedChanges(task, label, rows._key, describe_lookup(self._app.topology, node)),
+                stores=list_table_stores(task.plan.get_node(label).parents[1]),
+                missed=MissedChanges(task, label, rows._key, describe_lookup(task.plan, task.plan.get_node(label))),
             ),
             name=label,
             other_parents=(rows._node,),
@@ -584,7 +584,6 @@ class Stream(Flow[K, V]):
             node.delay = Delay(0, grace_ms, is_ordered=False)
         node.is_timed = grace_ms is not None  # a lookup that is due must run before later records are processed
         node.arguments = {"types": [detect_encoding(self._key), detect_encoding(self._value)]}
-        self._app.topology._planners.add(plan_lookups)
         return Stream(self._app, node, stream._key, self._types.value)
 
     def _join_global(
@@ -592,11 +591,10 @@ class Stream(Flow[K, V]):
     ) -> Stream[K, Any]:
         """Add a lookup in a global table to the topology, and return its results. `on` returns the key of the row."""
         row_key = adapt_to_key(on) if on else lambda key, value: key
-        topology = self._app.topology
-        label = name or topology.new_name("global_join")
+        label = name or self._app.topology.new_name("global_join")
 
         def make(task: TaskContext) -> TableLookup:
-            rows = GlobalRows(label, table, task, topology, row_key)
+            rows = GlobalRows(label, table, task, row_key)
             join = task.left_out.wrap_joiner(label, joiner)
             return TableLookup(task, label, rows, join, is_left_join=how == "left", needs_key=False)
 
@@ -639,7 +637,7 @@ class Stream(Flow[K, V]):
 
         if callable(topic):
             topics = adapt_to_batch(topic)
-            rule = NoneRule(self._app.topology, topic)
+            rule = NoneRule(topic)
 
             def make_operator(task: TaskContext) -> SinkByRecord:
                 return SinkByRecord(task, topics, lambda name: make_sink_factory(name)(task), rule.bind(task, node))
@@ -664,7 +662,7 @@ class Stream(Flow[K, V]):
         `function` is the application's function that it calls. `key` and `value` are the serdes of the results, if they
         change. `rekeyed` says that the function changes keys.
         """
-        rule = NoneRule(self._app.topology, function)
+        rule = NoneRule(function)
 
         def make_operator(task: TaskContext) -> Transform:
             guard = rule.bind(task, node)
@@ -787,7 +785,7 @@ class Grouped(Flow[K, V]):
         value = self._types.register_value_functions(function, on_timer)
         # `value` is a special serde if `on_timer` is annotated to return an enum or a UUID. Then state uses it, too.
         state = self._types.state if value is self._types.value else value
-        rule = NoneRule(self._app.topology, function, extra_arguments=1)
+        rule = NoneRule(function, extra_arguments=1)
         node: Node = self._add_node(
             "process",
             lambda task: Process(task, label, key, state, call, on_timer_call, rule.bind(task, node)),

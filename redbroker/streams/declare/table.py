@@ -6,16 +6,17 @@ users.filter(lambda user: user["active"]).to("active-users")
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast, overload
 
 from redbroker.base.durations import Span
 from redbroker.streams.declare.copied_rows import ReferringRows, make_copied_table, make_copy_operator
 from redbroker.streams.declare.flow import App, Flow, K, MakeOperator, New, Result, V, add_source
 from redbroker.streams.plan.durations import parse_duration_ms
+from redbroker.streams.plan.graph import Graph
 from redbroker.streams.plan.joins import How, check_join_arguments
-from redbroker.streams.plan.lookups import TableStore, is_looked_up
-from redbroker.streams.plan.nodes import Delay, Node, StoreFormat, build_topology_error
+from redbroker.streams.plan.lookups import is_looked_up
+from redbroker.streams.plan.nodes import Delay, Node, StoreFormat, TableStore, build_topology_error
 from redbroker.streams.run.functions import adapt_to_key, call_for_each_row, check_initial, warn_if_return_missing
 from redbroker.streams.run.operator import Operator, Transform
 from redbroker.streams.run.operators.copy_sink import CopySink
@@ -44,6 +45,7 @@ if TYPE_CHECKING:
     from redbroker.streams.declare.stream import Stream
     from redbroker.streams.run.context import TaskContext
     from redbroker.streams.state.records import Records
+    from redbroker.streams.state.stores.history import History
 
 __all__ = ["GroupedTable", "Table"]
 
@@ -75,7 +77,6 @@ class Table(Flow[K, V]):
         node.is_table = True
         self.view = self._choose_view
         self._make_view = view
-        self._copies: dict[str, Table[K, V]] = {}  # by their stores: see layout/cycles.py
         self.with_old = False
         self._stored_copy: Table[K, V] | None = None
 
@@ -269,13 +270,13 @@ class Table(Flow[K, V]):
 
     def _choose_view(self, task: TaskContext) -> View:
         """Create the object with which an operator of a task looks up rows: in this table, or in the task's copy."""
-        store = task.find_copy(self._node.name) if self._copies else None
-        if store is None:
+        copy = task.find_copy(self._node.name)
+        if copy is None:
             return self._make_view(task)
-        copy = self._copies[store]
-        view = copy.view(task)
-        if "is_partial" in copy._node.arguments:
-            return FetchingView(task, make_copied_table(task, copy._node, self, self._make_view), view)
+        assert copy.table_store is not None
+        view = copy.table_store.view(task)
+        if "is_partial" in copy.arguments:
+            return FetchingView(task, make_copied_table(task, copy.name, self, self._make_view), view)
         return view
 
     def readable(self) -> Table[K, V]:
@@ -301,7 +302,7 @@ class Table(Flow[K, V]):
         table.with_old = True
         return table
 
-    def _add_copy(self, label: str) -> Node:
+    def _add_copy(self, draft: Graph, label: str) -> Node:
         """Add a stored copy of this table for another subtopology, and return its node.
 
         It has the table's `history` even if no stream looks it up, because one may in a later version. Its rows are
@@ -312,27 +313,27 @@ class Table(Flow[K, V]):
         history_ms = self._node.arguments.get("history")
         ttl_ms = self._node.arguments.get("ttl")
         # A versioned table passes on only its latest rows, so a copy of its history needs the records before it.
-        sender = self._node if history_ms is None else self._node.parents[0]
+        table = self._in_draft(draft)
+        sender = table._node if history_ms is None else table._node.parents[0]
 
         def make_sink(task: TaskContext, topic: str, key: Serde, value: Serde, *, internal: bool) -> Operator:
-            if "is_partial" in copy._node.arguments:
-                return PartialCopySink(task, topic, make_copied_table(task, copy._node, self, self._make_view))
+            if "is_partial" in task.plan.get_node(label).arguments:
+                return PartialCopySink(task, topic, make_copied_table(task, label, self, self._make_view))
             return CopySink(task, topic, key, value, internal=internal)
 
-        source = Flow(self._app, sender, key, value)._send_to_copy_topic(label, is_table=True, sink=make_sink)
-        records: Flow[K, V] = Flow(self._app, source, key, value)
+        source = Flow(table._app, sender, key, value)._send_to_copy_topic(label, is_table=True, sink=make_sink)
+        records: Flow[K, V] = Flow(table._app, source, key, value)
 
         def make(task: TaskContext) -> Operator:
-            if "is_partial" in copy._node.arguments:
-                return PartialCopy(task, make_copied_table(task, copy._node, self, self._make_view), self.with_old)
-            return make_copy_operator(task, copy._node, self, with_old=self.with_old)
+            if "is_partial" in task.plan.get_node(label).arguments:
+                return PartialCopy(task, make_copied_table(task, label, self, self._make_view), self.with_old)
+            return make_copy_operator(task, label, self, with_old=self.with_old)
 
         copy: Table[K, V]
         if history_ms is None:
             copy = add_stored_table(records, "table", make, value, store=label, hidden_after_ms=ttl_ms)
         else:
             copy = add_versioned_table(records, label, history_ms)
-        self._copies[label] = copy
         return copy._node
 
     def _join_by_key(self, other: Table[Any, Any], join: RowJoiner, name: str | None) -> Table[K, Any]:
@@ -344,14 +345,14 @@ class Table(Flow[K, V]):
 
         def make(task: TaskContext) -> TableJoin:
             joiner = join._replace(function=task.left_out.wrap_joiner(node.name, join.function))
-            left, right = node.parents  # not the declared tables: the task can have copies in their place
+            left, right = task.plan.get_node(node.name).parents  # the task can have copies in place of the tables
             if _find_upstream(left) & _find_upstream(right):
                 return DiamondJoin(task, self.view(task), other.view(task), joiner, self._key)
             return TableJoin(self.view(task), other.view(task), joiner)
 
         def make_view(task: TaskContext) -> View:
             joined_view = JoinedView(self.view(task), other.view(task), join)
-            return cast("View", task.left_out.rows.wrap_view(node, joined_view))
+            return cast("View", task.left_out.rows.wrap_view(task.plan.get_node(node.name), joined_view))
 
         node = self._add_node("join", make, name=name, other_parents=(other._node,), ports=("left", "right"))
         node.row_serdes = self._key, self._types.value
@@ -394,7 +395,7 @@ class Table(Flow[K, V]):
         responding = Flow(app, subscriptions)._add_node(
             "answer",
             lambda task: Referenced(
-                task, label, other.view(task), other_key, other_value, is_looked_up=is_looked_up(app.topology, label)
+                task, label, other.view(task), other_key, other_value, is_looked_up=is_looked_up(task.plan, label)
             ),
             other_parents=(other._node,),
             ports=("subscribe", "change"),
@@ -409,11 +410,11 @@ class Table(Flow[K, V]):
         # The stored fingerprint of the next operation is that of `join` alone. Fingerprints do not look into this.
         foreign_key = ForeignKey(on, other_key)
         rows = ReferringRows(self, self.view, referring, make_response_serde(other_value))
-        joining: Node = Flow(app, responses)._add_node(
+        joining = Flow(app, responses)._add_node(
             "join",
             lambda task: rows.make_operator(
                 task,
-                joining.parents[1],
+                task.plan.get_node(label).parents[1],
                 lambda view: Responses(view, key, value, join, foreign_key, task.state.input_watchers[label]),
             ),
             name=label,
@@ -568,7 +569,7 @@ class GroupedTable(Flow[K, V]):
         )
         table._node.row_serdes = key, value  # lets a task leave out a single change that fails
         make_stored_view = table.view
-        table.view = lambda task: task.left_out.rows.wrap_view(table._node, make_stored_view(task))
+        table.view = lambda task: task.left_out.rows.wrap_view(task.plan.get_node(name), make_stored_view(task))
         return table
 
 
@@ -583,6 +584,13 @@ def _find_upstream(node: Node) -> set[Node]:
 def raise_unreadable(task: TaskContext) -> View:
     """Raise NotImplementedError. This stands in as the `view` of a table that is only a sequence of changes."""
     raise NotImplementedError("use Table.readable()")
+
+
+def _get_lookup_delays_ms(task: TaskContext, store: str) -> Mapping[str, int]:
+    """Return how long after their time the records of each delayed lookup of a store can come."""
+    table_store = task.plan.get_node(store).table_store
+    assert table_store is not None
+    return table_store.delays_ms
 
 
 def add_stored_table(
@@ -602,20 +610,19 @@ def add_stored_table(
     key = flow._key
     ttl_ms = None if ttl is None else parse_duration_ms("ttl", ttl, min_ms=1)
     visible_ms = ttl_ms or hidden_after_ms
-    delays_ms: dict[str, int] = {}  # later lookups add theirs
 
     def make_operator(task: TaskContext) -> Operator:
         operator = make(task)
         if ttl_ms is not None:
             operator = Expiring(task, operator, store, key, value, ttl_ms)
-        if delays_ms:
+        if delays_ms := _get_lookup_delays_ms(task, store):
             replaced = task.state.get_replaced_rows(store, delays_ms)
             operator = Replacing(task, operator, task.state.get_store(store), key, replaced)
         return operator
 
     def make_view(task: TaskContext) -> View:
         rows = task.state.get_store(store)
-        if delays_ms:
+        if delays_ms := _get_lookup_delays_ms(task, store):
             return ReplacingView(rows, key, value, visible_ms, task.state.get_replaced_rows(store, delays_ms))
         return StoredView(rows, key, value, visible_ms)
 
@@ -623,7 +630,7 @@ def add_stored_table(
     node.arguments = {"ttl": ttl_ms, "history": None}
     node.delay = None if ttl_ms is None else Delay()
     table: Table[K, Any] = Table(flow._app, node, key, value, make_view)
-    node.table_store = TableStore(make_view, delays_ms)
+    node.table_store = TableStore(make_view)
     return table
 
 
@@ -631,21 +638,23 @@ def add_versioned_table(flow: Flow[K, V], name: str, kept_ms: int) -> Table[K, V
     """Add a table of a flow's records to the topology that also keeps earlier values for `kept_ms`, and return it."""
     key = flow._key
     value = flow._value
-    delays_ms: dict[str, int] = {}  # later lookups add theirs
+
+    def get_history(task: TaskContext) -> History:
+        return task.state.get_history(name, kept_ms, _get_lookup_delays_ms(task, name))
 
     def make_view(task: TaskContext) -> View:
-        return VersionedView(task, name, key, value, task.state.get_history(name, kept_ms, delays_ms))
+        return VersionedView(task, name, key, value, get_history(task))
 
     node = flow._add_node(
         "table",
-        lambda task: VersionedTable(task, name, key, value, kept_ms, task.state.get_history(name, kept_ms, delays_ms)),
+        lambda task: VersionedTable(task, name, key, value, kept_ms, get_history(task)),
         name=name,
         stores=(name, f"{name}-history"),
         format=StoreFormat(key, value),
     )
     node.arguments = {"ttl": None, "history": kept_ms}
     table = Table(flow._app, node, key, value, make_view)
-    node.table_store = TableStore(make_view, delays_ms)
+    node.table_store = TableStore(make_view)
     table.is_versioned = True
     return table
 

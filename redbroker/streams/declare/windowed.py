@@ -238,7 +238,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         )
 
         def make(task: TaskContext) -> Operator:
-            joined_ms = compute_joined_retention_ms(node, self._app.topology.nodes)
+            joined_ms = compute_joined_retention_ms(task.plan.get_node(name), task.plan.nodes)
             retention_ms = max(aggregation.retention_ms, joined_ms)
             return _make_operator(task, replace(aggregation, retention_ms=retention_ms), windows)
 

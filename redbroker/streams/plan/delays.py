@@ -14,8 +14,10 @@ must close nothing for other records.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 
-from redbroker.streams.plan.nodes import Delay, Node, Subtopology
+from redbroker.streams.plan.nodes import Delay, Node
+from redbroker.streams.plan.plan import Plan
 
 
 def compute_input_delays(nodes: Iterable[Node]) -> dict[Node, Delay]:
@@ -23,11 +25,15 @@ def compute_input_delays(nodes: Iterable[Node]) -> dict[Node, Delay]:
 
     A node is missing if no operation before it has results that come when they are due.
     """
+    return _compute_input_delays({node: node.delay for node in nodes})
+
+
+def _compute_input_delays(own_delays: Mapping[Node, Delay | None]) -> dict[Node, Delay]:
     delays: dict[Node, Delay] = {}
-    for node in nodes:
-        if all(parent.delay is None and parent not in delays for parent in node.parents):
+    for node in own_delays:
+        if all(own_delays[parent] is None and parent not in delays for parent in node.parents):
             continue
-        paths = [_add(delays.get(parent, Delay()), parent.delay or Delay()) for parent in node.parents]
+        paths = [_add(delays.get(parent, Delay()), own_delays[parent] or Delay()) for parent in node.parents]
         delays[node] = Delay(
             min_ms=min(path.min_ms for path in paths),
             max_ms=max(path.max_ms for path in paths),
@@ -41,21 +47,19 @@ def _add(first: Delay, second: Delay) -> Delay:
     return Delay(first.min_ms + second.min_ms, first.max_ms + second.max_ms, first.is_ordered and second.is_ordered)
 
 
-def set_source_delays(nodes: Sequence[Node], subtopologies: Iterable[Subtopology], sinks: Mapping[Node, Node]) -> None:
+def plan_source_delays(plan: Plan) -> Plan:
     """Set `Node.delay` for the sources of internal topics whose records can be behind the time of the reading task.
 
     The time of a task follows its fastest records. Those of a slower topic are behind it by the difference.
-
-    nodes   all nodes of the topology. Parents come before their children, and sinks before their sources
-    sinks   by the source of each internal topic: the node that writes it
     """
+    nodes = plan.nodes
+    sinks = plan.sinks_by_source
     sources_of_task = {
         node: [source.node for source in subtopology.sources]
-        for subtopology in subtopologies
+        for subtopology in plan.subtopologies
         for node in subtopology.nodes
     }
-    for source in sinks:
-        source.delay = None
+    own_delays = {node: node.delay for node in nodes}
     # Both count from the topics of the application, through all tasks, to the results of each node.
     shortest_ms: dict[Node, int] = {}
     longest_ms: dict[Node, int] = {}
@@ -72,12 +76,13 @@ def set_source_delays(nodes: Sequence[Node], subtopologies: Iterable[Subtopology
         if len(sources) > 1:
             behind_ms = longest_ms[node] - min(shortest_ms[source] for source in sources)
         else:
-            behind_ms = _compute_own_disorder_ms(sinks[node], nodes)
+            behind_ms = _compute_own_disorder_ms(sinks[node], own_delays)
         if behind_ms > 0:
-            node.delay = Delay(0, behind_ms, is_ordered=False)
+            own_delays[node] = Delay(0, behind_ms, is_ordered=False)
         # If only internal topics move the time of the task, it can be as far behind as they are. The delay adds to it.
         if all(source in sinks for source in sources):
             longest_ms[node] += behind_ms
+    return plan.with_changes(nodes=[replace(source, delay=own_delays[source]) for source in sinks])
 
 
 def list_senders(node: Node, sinks: Mapping[Node, Node]) -> Sequence[Node]:
@@ -85,11 +90,11 @@ def list_senders(node: Node, sinks: Mapping[Node, Node]) -> Sequence[Node]:
     return [sinks[node]] if node in sinks else node.parents
 
 
-def _compute_own_disorder_ms(sink: Node, nodes: Iterable[Node]) -> int:
+def _compute_own_disorder_ms(sink: Node, own_delays: Mapping[Node, Delay | None]) -> int:
     """Return how far the records of an internal topic can be behind a stream time that only they move."""
     if sink.feeds_windows:  # the sink reduces the stream time of its records itself
         return 0
-    return compute_disorder_ms(compute_input_delays(nodes).get(sink, Delay()))
+    return compute_disorder_ms(_compute_input_delays(own_delays).get(sink, Delay()))
 
 
 def compute_disorder_ms(delay: Delay) -> int:

@@ -3,34 +3,20 @@
 A task processes the records of both in the order of time. That is enough unless one side is *delayed*: made of results
 that come after their time, such as those of closed windows.
 
-    a delayed stream   the table keeps the rows that it replaces meanwhile (`stores/replaced_rows.py`)
+    a delayed stream   the table keeps the rows that it replaces meanwhile (`state/stores/replaced_rows.py`)
     a delayed table    its rows count from when they come. So they must come before any later record is processed
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from itertools import product
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from redbroker.streams.declare.topology import Topology
-    from redbroker.streams.plan.nodes import Node, Source
-    from redbroker.streams.run.context import TaskContext
-    from redbroker.streams.state.stores.view import View
-
-
-@dataclass(eq=False)
-class TableStore:
-    """A store from which the rows of a table are read, or computed.
-
-    view        creates the object that reads it in a task
-    delays_ms   by the name of each lookup whose records are delayed: how long after their time they can come
-    """
-
-    view: Callable[[TaskContext], View]
-    delays_ms: dict[str, int]
+    from redbroker.streams.plan.nodes import Node, Source, TableStore
+    from redbroker.streams.plan.plan import Plan
 
 
 def list_table_stores(table: Node) -> list[TableStore]:
@@ -56,23 +42,23 @@ class LookupShape:
     fix: str
 
 
-def describe_lookup(topology: Topology, lookup: Node) -> LookupShape:
+def describe_lookup(plan: Plan, lookup: Node) -> LookupShape:
     """Return the shape of a lookup."""
     stream, table = lookup.parents
-    delays_ms = _compute_delays(topology)
-    gets_held_changes = any(delays_ms[source.node] is not None for source in _list_sources(topology, table))
+    delays_ms = _compute_delays(plan)
+    gets_held_changes = any(delays_ms[source.node] is not None for source in _list_sources(plan, table))
     if delays_ms[table] is not None:
         fix = "join the results that make the table as a stream, with before=, after= and grace="
         if gets_held_changes and delays_ms[table] == 0:  # results of timers, which are in time unless they are held
             fix += ". If a partition without records has held the change back, RedBroker(…, strict_order=True) helps"
     elif all(node.operation == "table" for node in _list_store_nodes(table)) and not any(
-        source.internal for source in _list_sources(topology, table)
+        source.internal for source in _list_sources(plan, table)
     ):
         fix = "let records wait for changes, with history= of the table (and no ttl=) and grace= of the join"
     else:
         fix = "write the records that make the table in the order of time, and before those of the stream"
     windows = [node.arguments for node in _list_store_nodes(table) if "retention" in node.arguments]
-    shares_source = not _find_origins(topology, stream).isdisjoint(_find_origins(topology, table))
+    shares_source = not _find_origins(plan, stream).isdisjoint(_find_origins(plan, table))
     return LookupShape(
         orders_ties=shares_source and not gets_held_changes,
         stores=_list_same_key_stores(table),
@@ -81,18 +67,18 @@ def describe_lookup(topology: Topology, lookup: Node) -> LookupShape:
     )
 
 
-def is_looked_up(topology: Topology, join: str) -> bool:
+def is_looked_up(plan: Plan, join: str) -> bool:
     """Return whether a lookup reads the results of the join by foreign key that has this name."""
-    return any(join in _list_same_key_stores(lookup.parents[1]) for lookup in _list_lookups(topology))
+    return any(join in _list_same_key_stores(lookup.parents[1]) for lookup in _list_lookups(plan))
 
 
-def _find_origins(topology: Topology, node: Node) -> set[Node]:
+def _find_origins(plan: Plan, node: Node) -> set[Node]:
     """Return the sources of the application's topics whose records cause the results of a node, through all tasks."""
     origins = set()
-    for source in _list_sources(topology, node):
-        if source.topic in topology.internal:
-            sink, _ = topology.internal[source.topic]
-            origins |= _find_origins(topology, sink)
+    for source in _list_sources(plan, node):
+        if source.topic in plan.internal:
+            sink, _ = plan.internal[source.topic]
+            origins |= _find_origins(plan, sink)
         else:
             origins.add(source.node)
     return origins
@@ -116,34 +102,53 @@ def _list_store_nodes(table: Node) -> list[Node]:
     return [node for parent in table.parents for node in _list_store_nodes(parent)]
 
 
-def plan_lookups(topology: Topology) -> None:
-    """Prepare a topology for its lookups, once it is certain which task has each operation.
+def mark_timed_lookups(plan: Plan) -> Plan:
+    """Set `is_timed` for the lookups whose table is made of delayed results of the same task."""
+    lookups = []
+    for lookup in _list_lookups(plan):
+        _, table = lookup.parents
+        if any(_get_own_delay_ms(node) is not None for node in _list_in_task(table)):
+            lookups.append(replace(lookup, is_timed=True))
+    return plan.with_changes(nodes=lookups)
 
-    This sets the `delays_ms` of the stores and the `priority` of sources, and can set `is_timed` of lookups.
-    """
-    for node in topology.nodes:
-        if node.table_store is not None:
-            node.table_store.delays_ms.clear()
-    for source in topology.sources.values():
-        source.priority = 0
-    delays_ms = _compute_delays(topology)
-    lookups = _list_lookups(topology)
-    for lookup in lookups:
+
+def keep_rows_for_delayed_lookups(plan: Plan) -> Plan:
+    """Set `TableStore.delays_ms`, so that a store keeps its replaced rows while delayed records can come."""
+    delays_ms = _compute_delays(plan)
+    delays_by_store: dict[Node, dict[str, int]] = {}
+    for lookup in _list_lookups(plan):
         _, table = lookup.parents
         delay_ms = delays_ms[lookup]
-        if delay_ms is None and _gets_expiries_from_other_tasks(topology, lookup):
+        if delay_ms is None and _gets_expiries_from_other_tasks(plan, lookup):
             delay_ms = 0  # a quiet partition holds them back, like the results of timers
         if delay_ms is not None:
-            for store in list_table_stores(table):
-                store.delays_ms[lookup.name] = delay_ms
-        lookup.is_timed |= any(_get_own_delay_ms(node) is not None for node in _list_in_task(table))
+            for node in _list_store_nodes(table):
+                delays_by_store.setdefault(node, {})[lookup.name] = delay_ms
+    nodes = [
+        replace(node, table_store=replace(node.table_store, delays_ms=store_delays_ms))
+        for node, store_delays_ms in delays_by_store.items()
+        if node.table_store is not None
+    ]
+    return plan.with_changes(nodes=nodes)
+
+
+def put_tables_first(plan: Plan) -> Plan:
+    """Set `Source.priority`, so that a change of a lookup's table comes before a record with the same time."""
+    sources = dict(plan.sources)
+    lookups = _list_lookups(plan)
     for _ in lookups:  # in rounds, because the stream of one lookup can feed the table of another
-        for node in lookups:
-            _put_table_first(topology, node)
+        for lookup in lookups:
+            stream, table = lookup.parents
+            table_topics = [source.topic for source in _list_sources(plan, table)]
+            stream_topics = [source.topic for source in _list_sources(plan, stream) if source.topic not in table_topics]
+            for table_topic, stream_topic in product(table_topics, stream_topics):
+                if sources[table_topic].precedence <= sources[stream_topic].precedence:
+                    sources[table_topic] = replace(sources[table_topic], priority=sources[stream_topic].priority + 1)
+    return plan.with_changes(sources=sources.values())
 
 
-def _list_lookups(topology: Topology) -> list[Node]:
-    return [node for node in topology.nodes if node.operation == "table_lookup"]
+def _list_lookups(plan: Plan) -> list[Node]:
+    return [node for node in plan.nodes if node.operation == "table_lookup"]
 
 
 def _get_own_delay_ms(node: Node) -> int | None:
@@ -156,13 +161,13 @@ def _get_own_delay_ms(node: Node) -> int | None:
     return node.delay.max_ms
 
 
-def _compute_delays(topology: Topology) -> dict[Node, int | None]:
+def _compute_delays(plan: Plan) -> dict[Node, int | None]:
     """Return how long after their time the results of each node can come, in all tasks. None if they come at once."""
     delays_ms: dict[Node, int | None] = {}
-    for node in topology.nodes:
+    for node in plan.nodes:
         parents = node.causing_parents
-        if not parents and node.topic in topology.internal:
-            sink, _ = topology.internal[node.topic]
+        if not parents and node.topic in plan.internal:
+            sink, _ = plan.internal[node.topic]
             parents = (sink,)
         input_delays_ms = [delay_ms for parent in parents if (delay_ms := delays_ms[parent]) is not None]
         own_delay_ms = _get_own_delay_ms(node)
@@ -173,13 +178,13 @@ def _compute_delays(topology: Topology) -> dict[Node, int | None]:
     return delays_ms
 
 
-def _gets_expiries_from_other_tasks(topology: Topology, node: Node) -> bool:
+def _gets_expiries_from_other_tasks(plan: Plan, node: Node) -> bool:
     """Return whether rows that expire before an internal topic can cause results of a node."""
-    for source in _list_sources(topology, node):
-        if source.topic in topology.internal:
-            sink, _ = topology.internal[source.topic]
+    for source in _list_sources(plan, node):
+        if source.topic in plan.internal:
+            sink, _ = plan.internal[source.topic]
             has_ttl = any(sender.arguments.get("ttl") for sender in _list_in_task(sink))
-            if has_ttl or _gets_expiries_from_other_tasks(topology, sink):
+            if has_ttl or _gets_expiries_from_other_tasks(plan, sink):
                 return True
     return False
 
@@ -200,30 +205,20 @@ def find_lookup_sources(lookup: Node, sources: Sequence[Source]) -> tuple[list[S
     return stream_sources, table_sources
 
 
-def _list_sources(topology: Topology, node: Node) -> list[Source]:
+def _list_sources(plan: Plan, node: Node) -> list[Source]:
     """Return the sources of the same task whose records cause the results of a node."""
     nodes = _list_in_task(node)
-    return [source for source in topology.sources.values() if source.node in nodes]
-
-
-def _put_table_first(topology: Topology, lookup: Node) -> None:
-    """Let the topics of a lookup's table come before those of its stream, among records with the same time."""
-    stream, table = lookup.parents
-    table_sources = _list_sources(topology, table)
-    stream_sources = [source for source in _list_sources(topology, stream) if source not in table_sources]
-    for table_source, stream_source in product(table_sources, stream_sources):
-        if table_source.precedence <= stream_source.precedence:
-            table_source.priority = stream_source.priority + 1
+    return [source for source in plan.sources.values() if source.node in nodes]
 
 
 # --- warnings ----------------------------------------------------------------------------------------------------
 
 
-def list_lookup_warnings(topology: Topology) -> list[str]:
+def list_lookup_warnings(plan: Plan) -> list[str]:
     """Return a warning, with its fix, for each lookup whose records do not get the row of their time."""
-    delays_ms = _compute_delays(topology)
+    delays_ms = _compute_delays(plan)
     warnings = []
-    for lookup in _list_lookups(topology):
+    for lookup in _list_lookups(plan):
         _, table = lookup.parents
         if delays_ms[table]:
             warnings.append(
@@ -236,13 +231,13 @@ def list_lookup_warnings(topology: Topology) -> list[str]:
                 f"The records of {lookup.name} come after their time, and get windows as they are then, or none that"
                 " has closed. Fix: add final() to these windows, and join their results as a stream, with within="
             )
-        if _passes_own_change(topology, lookup):
+        if _passes_own_change(plan, lookup):
             warnings.append(
                 f"The records of {lookup.name} also change its table, and are joined before they do, because their"
                 " operations are declared first. Fix: to see the change, declare the table first. For the previous"
                 " value, use process()"
             )
-        if delays_ms[lookup] is None and delays_ms[table] is None and _arrives_twice(topology, lookup):
+        if delays_ms[lookup] is None and delays_ms[table] is None and _arrives_twice(plan, lookup):
             warnings.append(
                 f"The records of {lookup.name} also change its table, but through another internal topic. If records"
                 " of a key have the same time, one can see the changes of later ones. Fix: call repartition() once,"
@@ -251,12 +246,12 @@ def list_lookup_warnings(topology: Topology) -> list[str]:
     return warnings
 
 
-def _arrives_twice(topology: Topology, lookup: Node) -> bool:
+def _arrives_twice(plan: Plan, lookup: Node) -> bool:
     """Return whether a record can reach a lookup through one topic of its task, and its table through another."""
     stream, table = lookup.parents
-    for stream_source, table_source in product(_list_sources(topology, stream), _list_sources(topology, table)):
-        stream_origins = _find_origins(topology, stream_source.node)
-        table_origins = _find_origins(topology, table_source.node)
+    for stream_source, table_source in product(_list_sources(plan, stream), _list_sources(plan, table)):
+        stream_origins = _find_origins(plan, stream_source.node)
+        table_origins = _find_origins(plan, table_source.node)
         if stream_source is not table_source and not stream_origins.isdisjoint(table_origins):
             return True
     return False
@@ -267,7 +262,7 @@ def _reads_windows(table: Node) -> bool:
     return any(node.table_store is None for node in _list_store_nodes(table))
 
 
-def _passes_own_change(topology: Topology, lookup: Node) -> bool:
+def _passes_own_change(plan: Plan, lookup: Node) -> bool:
     """Return whether a record can reach a lookup before it has changed a store that the lookup reads.
 
     A record passes the children of a node in the order of their declaration, each with all that follows it.
@@ -279,7 +274,7 @@ def _passes_own_change(topology: Topology, lookup: Node) -> bool:
     to_stores = {earlier for node in _list_in_task(table) if node.stores for earlier in _list_in_task(node)}
     for fork in to_stores.intersection(to_stream):
         has_joined = False
-        for child in topology.nodes:
+        for child in plan.nodes:
             if fork not in child.parents:
                 continue
             if has_joined and child in to_stores:

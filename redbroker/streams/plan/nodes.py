@@ -1,9 +1,13 @@
-"""The parts of a topology: its operations, the topics that it reads, and the groups of them that share a task."""
+"""The parts of a topology: its operations, the topics that it reads, and the groups of them that share a task.
+
+A declaration and its plan have nodes and sources of their own, with the same names. Those of a plan are frozen, and
+only they have the *planned* fields set.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Mapping
+from dataclasses import FrozenInstanceError, dataclass, field
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
@@ -11,8 +15,11 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.streams.state.values.serdes import Serde
 
 if TYPE_CHECKING:
+    from redbroker.streams.plan.graph import Graph
+    from redbroker.streams.plan.plan import Plan
     from redbroker.streams.run.context import TaskContext
     from redbroker.streams.run.operator import Operator
+    from redbroker.streams.state.stores.view import View
 
 
 OnFailure = Literal["raise", "skip", "dead-letter"]
@@ -43,30 +50,59 @@ class StoreFormat:
     window: str = ""
 
 
+@dataclass(frozen=True, eq=False)
+class TableStore:
+    """A store from which the rows of a table are read, or computed.
+
+    view        creates the object that reads it in a task
+    delays_ms   planned: how long after their time the records of each delayed lookup can come, by its name
+    """
+
+    view: Callable[[TaskContext], View]
+    delays_ms: Mapping[str, int] = field(default_factory=dict)
+
+
+class Freezable:
+    """An object whose fields can be assigned until it becomes part of a plan."""
+
+    _is_frozen = False
+
+    def freeze(self) -> None:
+        """Refuse all later assignments. A copy from `dataclasses.replace` is not frozen."""
+        self._is_frozen = True
+
+    if not TYPE_CHECKING:  # a type checker would accept any attribute
+
+        def __setattr__(self, name: str, value: object) -> None:
+            if self._is_frozen:
+                raise FrozenInstanceError(f"a plan does not change, so {name} cannot be assigned")
+            object.__setattr__(self, name, value)
+
+
 @dataclass(eq=False)
-class Node:
+class Node(Freezable):
     """One operation of a topology.
 
-    make            creates its operator for one task
+    make            creates its operator for one task. It finds planned fields with `task.plan.get_node(name)`
     ports           the method of the operator that gets the records of each parent
     stores          the names of its stores
     format          the format of its first store; None if queries cannot read that store
     idle_ms         after so long without records, the stream time goes on with the clock
     delay           how long it holds records back; None if it has no results that come when they are due. For the
-                    source of an internal topic, `Topology.subtopologies` sets it
+                    source of an internal topic, it is planned
     is_timed        whether its delayed work must be done before the task processes any later record, of any topic
-    feeds_windows   whether it is a sink whose records next reach the state of windows, or of a join of streams.
-                    `Topology.subtopologies` sets it
+    feeds_windows   planned: whether it is a sink whose records next reach the state of windows, or of a join of streams
     row_serdes      the serdes of its keys and values. They are set if a task can leave out a single change of a row
-                    after a failure: see tasks/left_out.py
+                    after a failure: see run/tasks/left_out.py
     table_store     its store, if it is a table without windows that has one
     add_copy        adds the nodes that bring its records to another subtopology, and returns the last of them. Its
-                    argument is the name of the copy
+                    arguments are the draft to which it adds them, and the name of the copy
     add_own_copy    adds a copy of its second parent that no other node reads, and returns it. It takes the place of
                     that parent's `add_copy`
     is_table        whether its results are a table
     is_derived      whether it is a table without a store, whose rows are computed from those of its only parent
-    original        the node for which it stands in, if it is a copy
+    is_added        planned: whether it belongs to a copy, so that the application has not declared it
+    original        planned: the node for which it stands in, if it is a copy
     """
 
     name: str
@@ -85,11 +121,12 @@ class Node:
     arguments: dict[str, Any] = field(default_factory=dict)  # what `changes.py` compares between versions
     joined_key: Serde | None = None  # for a join of streams: the serde of the keys under which it stores records
     row_serdes: tuple[Serde, Serde] | None = None
-    table_store: Any = None  # a `TableStore`, whose module knows the topology and so cannot be imported here
-    add_copy: Callable[[str], Node] | None = None
-    add_own_copy: Callable[[str], Node] | None = None
+    table_store: TableStore | None = None
+    add_copy: Callable[[Graph, str], Node] | None = None
+    add_own_copy: Callable[[Graph, str], Node] | None = None
     is_table: bool = False
     is_derived: bool = False
+    is_added: bool = False
     original: Node | None = None
 
     def get_underived(self) -> Node:
@@ -132,17 +169,28 @@ class Node:
         return "name" if self.format is None else "store"
 
 
+class InternalTopic(NamedTuple):
+    """A topic that connects two subtopologies.
+
+    sink         the node that writes it
+    partitions   their number, a node with whose records the topic must be co-partitioned, or None for the default
+    """
+
+    sink: Node
+    partitions: int | Node | None
+
+
 @dataclass(eq=False)
-class Source:
+class Source(Freezable):
     """A topic that the application reads.
 
     timestamp         returns the time of a record, given its value. If it is None, the record's timestamp is used
-    is_awaited        whether it is an internal topic whose readers keep their stream time behind that of its senders.
-                      `Topology.subtopologies` sets it
-    depends_on_time   whether a result of its task, or of one downstream, can change if a record comes after later ones
-    depends_on_order  whether that is so even if the record is not late. `Topology.subtopologies` sets both
-    meets_own_keys    whether its records meet those that the app has partitioned. `Topology.subtopologies` sets it
-    priority          among records with the same time, the higher one comes first. `lookups.py` sets it
+    is_awaited        planned: whether it is an internal topic whose readers keep their stream time behind its senders'
+    depends_on_time   planned: whether a result of its task, or of one downstream, can change if a record comes after
+                      later ones
+    depends_on_order  planned: whether that is so even if the record is not late
+    meets_own_keys    planned: whether its records meet those that the app has partitioned
+    priority          planned: among records with the same time, the higher one comes first
     on_failure, dlq   what happens to a record that cannot be processed, see `RedBroker.stream`
     is_global         whether it feeds a global table. Joins wait until that table is complete, so their own tasks must
                       not read the topic
@@ -195,7 +243,8 @@ class Subtopology:
     name: str
     sources: tuple[Source, ...]
     nodes: tuple[Node, ...]
-    stored_as: dict[str, str] = field(default_factory=dict)  # the names of its stores in Redis
+    stored_as: dict[str, str]  # the names of its stores in Redis
+    plan: Plan = field(repr=False)  # of which it is a part
 
     def reaches_windows(self, source: Source) -> bool:
         """Return whether the records of a source reach windows or a join of streams without passing another store."""

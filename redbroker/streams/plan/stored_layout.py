@@ -9,37 +9,37 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from redbroker.streams.plan.continuation import match_topics
+from redbroker.streams.plan.describing import describe_plan
 from redbroker.streams.plan.layout.cycles import Layout
 from redbroker.streams.plan.matching.matches import match_nodes
 from redbroker.streams.plan.matching.stateful_nodes import is_copy, list_stateful_nodes
 from redbroker.streams.state.values.windowed_key import WindowedSerde
 
 if TYPE_CHECKING:
-    from redbroker.streams.declare.topology import Topology
     from redbroker.streams.plan.nodes import Node
+    from redbroker.streams.plan.plan import Plan
     from redbroker.streams.state.description import Application, Operation, StatefulNode
 
 
-def lay_out_as_before(topology: Topology, previous: Application) -> None:
-    """Add the copies with which a topology can continue after the `previous`, stored description.
+def find_stored_layout(plan: Plan, previous: Application) -> Layout[Node] | None:
+    """Return what the `previous`, stored description fixes of the layout of a plan that has no copies yet.
 
-    An app that has never had copies gets none.
+    Return None if the app has run and has never had copies. Then it gets none.
     """
     if not previous.parts:
-        topology._lay_out(Layout())
-        return
-    topology._lay_out(None)
+        return Layout()
     if any(map(is_copy, previous.operations())) or any(map(is_copy, previous.unused)):
-        topology._lay_out(_Comparison(topology, previous).build_layout())
+        return _Comparison(plan, previous).build_layout()
+    return None
 
 
 class _Comparison:
-    """Compares a topology that has no copies yet with the previous one."""
+    """Compares a plan that has no copies yet with the previous description."""
 
-    def __init__(self, topology: Topology, previous: Application) -> None:
-        self._topology = topology
+    def __init__(self, plan: Plan, previous: Application) -> None:
+        self._plan = plan
         self._previous = previous
-        self._current = topology.describe(previous.id)
+        self._current = describe_plan(plan, previous.id)
         self._operations = {operation.name: operation for operation in previous.operations()}
         self._parts = {operation.name: part.name for part in previous.parts for operation in part.operations}
         old_app = _prepare_for_matching(previous)
@@ -61,13 +61,13 @@ class _Comparison:
         """Return what the stored state fixes of the layout."""
         stored_nodes = [*self._old_nodes, *self._previous.unused]
         layout: Layout[Node] = Layout(
-            uncopyable={source.node for source in self._topology.sources.values() if source.has_row_changes},
+            uncopyable={source.node for source in self._plan.sources.values() if source.has_row_changes},
             partial={node.name for node in stored_nodes if node.arguments.get("is_partial")},
             taken_names={node.name for node in stored_nodes},
         )
         resumed_parts = set()
         needs_old_rows = self._find_readers_of_old_rows()
-        for child in self._topology.nodes:
+        for child in self._plan.nodes:
             if len(child.parents) < 2 and not child.stores:
                 continue
             old_child = self._find_old_operation(child)
@@ -96,10 +96,10 @@ class _Comparison:
 
         A partial copy can miss the changes that processes of the previous version make. Such state would stay wrong.
         """
-        sinks = self._topology._get_sinks_by_source()
+        sinks = self._plan.sinks_by_source
         feeding_state: set[Node] = set()
         readers: set[Node] = set()
-        for node in reversed(self._topology.nodes):
+        for node in reversed(self._plan.nodes):
             if node.operation in ("table_lookup", "to_stream"):
                 continue
             senders = [sinks[node]] if node in sinks else node.parents
@@ -120,7 +120,7 @@ class _Comparison:
     def _place_new_joins(self, layout: Layout[Node]) -> None:
         """Give each new join of two tables with rows the home of the stores behind it, which cannot move."""
         homes = {node: home for node, home in layout.homes.items() if node.stores}
-        for node in reversed(self._topology.nodes):
+        for node in reversed(self._plan.nodes):
             if node not in homes:
                 continue
             homes = dict.fromkeys(node.parents, homes[node]) | homes
@@ -137,7 +137,7 @@ class _Comparison:
         used_topics = {operation.topic for operation in self._operations.values()}
         parts = {topic: part.name for part in self._previous.parts for topic in part.topics}
         homes = {}
-        for source in self._topology.sources.values():
+        for source in self._plan.sources.values():
             topic = internal_topics[source.node.name.removesuffix("-source")] if source.internal else source.topic
             if topic in parts and (topic in used_topics or not source.internal or parts[topic] in resumed_parts):
                 homes[source.node] = parts[topic]

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from redbroker.streams.plan.nodes import Node, Subtopology
+    from redbroker.streams.plan.plan import Plan
 
 
 class Timing:
@@ -78,18 +80,46 @@ class Timing:
                     peers.update(self._upstream[reader])
         return peers
 
-    def mark_sources(self) -> None:
-        """Set `Source.depends_on_time` and `Source.depends_on_order`. Operations downstream count, too."""
-        for subtopology in self.subtopologies:
-            downstream = self.list_downstream(subtopology)
-            depends_on_time = any(map(_uses_time, downstream))
-            # A record of the application's topics is late by the largest time that the task has seen. So no record of
-            # another topic may pass it.
-            has_own_topic = not all(source.is_awaited for source in subtopology.sources)
-            depends_on_order = any(map(_uses_order, downstream)) or (depends_on_time and has_own_topic)
-            for source in subtopology.sources:
-                source.depends_on_time = depends_on_time
-                source.depends_on_order = depends_on_order
+
+def mark_awaited_topics(plan: Plan) -> Plan:
+    """Set `Source.is_awaited` for the internal topics whose readers keep their stream time behind that of the senders.
+
+    That is the normal case. The exception is a cycle that is not cut: its reader would wait for itself.
+    """
+    timing = Timing(plan.subtopologies)
+    awaited = []
+    for reader in plan.subtopologies:
+        downstream = timing.list_downstream(reader)
+        internal_sources = [source for source in reader.sources if source.internal]
+        awaited += [source for source in internal_sources if timing.sender_by_topic[source.topic] not in downstream]
+    return plan.with_changes(sources=[replace(source, is_awaited=True) for source in awaited])
+
+
+def mark_window_feeders(plan: Plan) -> Plan:
+    """Set `Node.feeds_windows` for the sinks of internal topics."""
+    sinks = []
+    for reader in plan.subtopologies:
+        sources = [source for source in reader.sources if source.internal and reader.reaches_windows(source)]
+        sinks += [plan.sinks_by_source[source.node] for source in sources]
+    return plan.with_changes(nodes=[replace(sink, feeds_windows=True) for sink in sinks])
+
+
+def mark_time_dependence(plan: Plan) -> Plan:
+    """Set `Source.depends_on_time` and `Source.depends_on_order`. Operations downstream count, too."""
+    timing = Timing(plan.subtopologies)
+    sources = []
+    for subtopology in plan.subtopologies:
+        downstream = timing.list_downstream(subtopology)
+        depends_on_time = any(map(_uses_time, downstream))
+        # A record of the application's topics is late by the largest time that the task has seen. So no record of
+        # another topic may pass it.
+        has_own_topic = not all(source.is_awaited for source in subtopology.sources)
+        depends_on_order = any(map(_uses_order, downstream)) or (depends_on_time and has_own_topic)
+        sources += [
+            replace(source, depends_on_time=depends_on_time, depends_on_order=depends_on_order)
+            for source in subtopology.sources
+        ]
+    return plan.with_changes(sources=sources)
 
 
 def _has_due_work(node: Node) -> bool:

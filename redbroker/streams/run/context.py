@@ -7,6 +7,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.streams.stored_task import StateReads
+    from redbroker.streams.plan.nodes import Node
+    from redbroker.streams.plan.plan import Plan
     from redbroker.streams.run.batch_size import BatchSize
     from redbroker.streams.run.counts import Counts
     from redbroker.streams.run.outputs.outputs import Outputs
@@ -48,8 +50,12 @@ class TaskContext(Protocol):
     partition: int
     time: StreamTime
 
-    def find_copy(self, table: str) -> str | None:
-        """Return the store of this task's copy of the table with this node name; None if the task has no copy of it."""
+    @property
+    def plan(self) -> Plan:
+        """The plan of the app."""
+
+    def find_copy(self, table: str) -> Node | None:
+        """Return this task's stored copy of the table with this node name; None if the task has no copy of it."""
 
     def open_other_task(self, subtopology: Any) -> TaskContext:
         """Return a context whose views read what the task of this partition in a `Subtopology` has committed."""

@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Any
 from pydantic import ValidationError
 
 from redbroker.streams.advice.functions import CANNOT_TAKE_NONE
+from redbroker.streams.plan.delays import list_senders
 from redbroker.streams.run.functions import STOP_ITERATION_MESSAGE, declares_none
 from redbroker.streams.state.values.any_value import ANY
 
 if TYPE_CHECKING:
-    from redbroker.streams.declare.topology import Topology
     from redbroker.streams.plan.nodes import Node
+    from redbroker.streams.plan.plan import Plan
     from redbroker.streams.run.context import TaskContext
     from redbroker.streams.run.counts import Counts
     from redbroker.streams.state.records import Records
@@ -35,8 +36,7 @@ FORWARDING_OPERATIONS = PASSING_OPERATIONS | {"select_key", "merge", "sink", "so
 class NoneRule:
     """One function of a topology, with what all its tasks share. `extra_arguments` follow the value in its calls."""
 
-    def __init__(self, topology: Topology, function: Callable[..., Any], extra_arguments: int = 0) -> None:
-        self.topology = topology
+    def __init__(self, function: Callable[..., Any], extra_arguments: int = 0) -> None:
         self._function = function
         self._extra_arguments = extra_arguments
         self._has_warned = False
@@ -48,7 +48,7 @@ class NoneRule:
 
     def bind(self, task: TaskContext, node: Node) -> NoneGuard:
         """Return the guard for the calls of the function by the operator of `node` in one task."""
-        return NoneGuard(self, node, task.counts)
+        return NoneGuard(self, task.plan, node.name, task.counts)
 
     def warn_once(self, node: Node) -> None:
         """Log that the operation drops records, unless this process has said so."""
@@ -61,22 +61,23 @@ class NoneRule:
 class NoneGuard:
     """Keeps tombstones from failing one function in one task. It has no work until the function raises."""
 
-    def __init__(self, rule: NoneRule, node: Node, counts: Counts) -> None:
+    def __init__(self, rule: NoneRule, plan: Plan, operation: str, counts: Counts) -> None:
         self._rule = rule
-        self._node = node
+        self._plan = plan
+        self._node = plan.get_node(operation)
         self._counts = counts
 
     @cached_property
     def passes_on(self) -> bool:
         """Whether tombstones that the function cannot take go around it, so that a table behind it deletes the key."""
-        return self._node.operation in PASSING_OPERATIONS and _leads_to_table(self._rule.topology, self._node)
+        return self._node.operation in PASSING_OPERATIONS and _leads_to_table(self._plan, self._node)
 
     @cached_property
     def _excludes_none(self) -> bool:
         """Whether the function need not take None: by its annotation, or else by its place in the topology."""
         if self._rule.takes_none is not None:
             return not self._rule.takes_none
-        return self.passes_on or _follows_typed_topic(self._rule.topology, self._node)
+        return self.passes_on or _follows_typed_topic(self._plan, self._node)
 
     def excuses(self, value: Any, error: Exception) -> bool:
         """Return whether the function has raised `error` only because it cannot take None."""
@@ -132,19 +133,11 @@ class NoneGuard:
         self._rule.warn_once(self._node)
 
 
-def _list_parents(topology: Topology, node: Node) -> tuple[Node, ...]:
-    """Return the nodes whose records a node gets. For the source of an internal topic, that is the topic's sink."""
-    if node.parents or node.topic not in topology.internal:
-        return node.parents
-    sink, _ = topology.internal[node.topic]
-    return (sink,)
-
-
-def _leads_to_table(topology: Topology, start: Node) -> bool:
+def _leads_to_table(plan: Plan, start: Node) -> bool:
     """Return whether a tombstone that `start` forwards can reach a table, and delete a key there."""
     reached = {start}
-    for node in topology.nodes:  # parents come first
-        if reached.isdisjoint(_list_parents(topology, node)):
+    for node in plan.nodes:  # parents come first
+        if reached.isdisjoint(list_senders(node, plan.sinks_by_source)):
             continue
         if node.operation == "table":
             return True
@@ -153,13 +146,13 @@ def _leads_to_table(topology: Topology, start: Node) -> bool:
     return False
 
 
-def _follows_typed_topic(topology: Topology, end: Node) -> bool:
+def _follows_typed_topic(plan: Plan, end: Node) -> bool:
     """Return whether `end` is behind a topic of the application that declares the type of its values."""
     reached = set()
-    for source in topology.sources.values():
+    for source in plan.sources.values():
         if not source.internal and source.value.decode is not ANY.decode:
             reached.add(source.node)
-    for node in topology.nodes:  # parents come first
-        if not reached.isdisjoint(_list_parents(topology, node)):
+    for node in plan.nodes:  # parents come first
+        if not reached.isdisjoint(list_senders(node, plan.sinks_by_source)):
             reached.add(node)
     return end in reached

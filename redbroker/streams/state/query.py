@@ -31,7 +31,7 @@ from redbroker.wire.partitioner import choose_partition
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.streams.stored_task import StateReads
-    from redbroker.streams.declare.topology import Topology
+    from redbroker.streams.plan.plan import Plan
 
 
 DESCRIPTION_CACHE_S = 5.0
@@ -78,28 +78,29 @@ class StoreLocation(NamedTuple):
 class Stores:
     """Finds the stores of one application, by the description that its latest deployment has stored.
 
-    topology    the topology of this process. Stores that it declares are decoded with their declared types, and all
+    plan        the plan of this process. Stores that it declares are decoded with their declared types, and all
                 others as text, JSON or bytes
     reads       a stream task passes this, so that its reads are retried while Redis is unreachable
-    on_change   is called with the first description, and with each one that differs from the previous one
+    on_change   is called with the first description, and with each one that differs from the previous one. It
+                returns the plan to go on with
     """
 
     def __init__(
         self,
         engine: Engine,
         application_id: str,
-        topology: Topology,
+        plan: Plan,
         reads: StateReads | None = None,
-        on_change: Callable[[Application], None] = lambda application: None,
+        on_change: Callable[[Application], Plan] | None = None,
     ) -> None:
         self.call = (reads or engine.storage).call
         self.engine = engine
         self._application_id = application_id
-        self._topology = topology
-        self._on_change = on_change
+        self._plan = plan
+        self._on_change = on_change or (lambda application: plan)
         self._prefix = engine.settings.key_prefix
         self._applications = Applications(engine.storage, engine.durability, self._prefix)
-        self._serdes = {"text": topology.types.key, "json": topology.types.value, "bytes": BYTES}
+        self._serdes = {"text": plan.types.key, "json": plan.types.value, "bytes": BYTES}
         self._serdes |= {f"windows of {name}": make_windowed_serde(serde) for name, serde in self._serdes.items()}
         self._application: Application | None = None
         self._description_json: bytes | None = None
@@ -113,10 +114,10 @@ class Stores:
         UNSUPPORTED_VERSION if only a later version can read the store.
         """
         application = await self._load_application()
-        stored_names = application.stored_as() | self._topology.stored.stored_as()
+        stored_names = application.stored_as() | self._plan.stored.stored_as()
         stored_name = stored_names.get(name, name)
         # A process that only sends can declare a store before any process runs it. Until then, the store is empty.
-        part = application.part_of(stored_name) or self._topology.stored.part_of(stored_name)
+        part = application.part_of(stored_name) or self._plan.stored.part_of(stored_name)
         if part is None or part.stores[stored_name].kind == PRIVATE:
             names = [store_name for other_part in application.parts for store_name in other_part.stores]
             hint = suggest_similar_name(name, names)
@@ -131,7 +132,7 @@ class Stores:
         if store.kind not in KINDS or not {store.key, store.value} <= self._serdes.keys():
             raise make_later_version_error(f"The store {name!r} has an unknown form")
         # Only the first store of a node can be queried, and `node.format` describes that one.
-        declared_format = next((node.format for node in self._topology.nodes if name in node.stores[:1]), None)
+        declared_format = next((node.format for node in self._plan.nodes if name in node.stores[:1]), None)
         key = declared_format.key if declared_format else self._serdes[store.key]
         value = declared_format.value if declared_format else self._serdes[store.value]
         # Other kinds never call `get_window_end`, so `int` is only a placeholder.
@@ -156,7 +157,7 @@ class Stores:
                 )
             self._application = read_application(self._application_id, description_json)
             if description_json != self._description_json:
-                self._on_change(read_application(self._application_id, description_json))  # it may change its copy
+                self._plan = self._on_change(self._application.model_copy(deep=True))  # it may change its copy
                 self._description_json = description_json
             self._written_stores = {name for operation in self._application.operations() for name in operation.stores}
             self._loaded_at_s = time.monotonic()

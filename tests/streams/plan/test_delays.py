@@ -17,6 +17,7 @@ import pytest
 
 from redbroker import RedBroker, hopping, session, sliding, tumbling
 from redbroker.streams.advice.shape_warnings import list_order_warnings
+from redbroker.streams.declare.topology import find_plan
 from tests.support.repetitions import in_long, long_seeds
 from tests.support.streams import send_together
 
@@ -248,7 +249,9 @@ def test_state_that_gets_records_out_of_order_has_a_warning(
         "sorted": merged.group_by_key().windowed_by(session("1s")).final().count(),
     }
     use(streams[shape])
-    assert [warning.split()[0] for warning in list_order_warnings(app.topology)] == (["state"] if is_warned else [])
+    assert [warning.split()[0] for warning in list_order_warnings(find_plan(app.topology))] == (
+        ["state"] if is_warned else []
+    )
 
 
 def test_a_copy_or_store_of_a_table_has_no_warning_about_order() -> None:
@@ -258,9 +261,8 @@ def test_a_copy_or_store_of_a_table_has_no_warning_about_order() -> None:
     counts = one.join(other, combine, within="1s", how="left").group_by_key().count()
     joined = counts.join(app.table("c"), combine, on=str, store="joined")
     joined.to_stream().to_table(store="state")
-    app.topology.subtopologies()
-    assert any(node.original for node in app.topology.nodes)
-    assert [warning.split()[0] for warning in list_order_warnings(app.topology)] == ["state"]
+    assert any(node.original for node in find_plan(app.topology).nodes)
+    assert [warning.split()[0] for warning in list_order_warnings(find_plan(app.topology))] == ["state"]
 
 
 async def test_a_reduce_keeps_the_later_value_where_a_table_keeps_the_last_one(

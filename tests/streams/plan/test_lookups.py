@@ -14,6 +14,7 @@ import pytest
 from redbroker import RedBroker, WindowedKey, hopping, tumbling
 from redbroker.streams.declare.stream import Stream
 from redbroker.streams.declare.table import Table
+from redbroker.streams.declare.topology import find_plan
 from redbroker.streams.plan.lookups import list_lookup_warnings
 from tests.streams.results.operations import (
     Row,
@@ -199,7 +200,7 @@ async def test_each_record_gets_the_row_of_its_time(
         results = await run(app, events, is_backlog=is_backlog)
         assert Counter(map(tuple, results)) == expected, f"{is_backlog=}"
     assert "too late" not in caplog.text
-    assert list_lookup_warnings(app.topology) == []
+    assert list_lookup_warnings(find_plan(app.topology)) == []
 
 
 @pytest.mark.parametrize("is_backlog", [False, True])
@@ -232,7 +233,7 @@ async def test_final_results_that_look_up_windows_have_a_warning_whose_fix_works
         assert await run(app, events, is_backlog=is_backlog) == [[2, 7]]
     else:
         counts.join(windows.reduce(max), lambda count, largest: [count, largest]).to("out")
-    assert len(list_lookup_warnings(app.topology)) == (0 if is_final else 1)
+    assert len(list_lookup_warnings(find_plan(app.topology))) == (0 if is_final else 1)
 
 
 @pytest.mark.parametrize("is_own_topic", [False, True])
@@ -289,7 +290,7 @@ async def test_final_results_that_are_joined_as_a_stream_do_not_depend_on_the_ba
     expected = [describe(pair.key, *pair.value) for pair in pairs]
     assert expected
     assert sorted(await run(app, events, is_backlog=is_backlog)) == sorted(expected)
-    assert list_lookup_warnings(app.topology) == []
+    assert list_lookup_warnings(find_plan(app.topology)) == []
 
 
 @pytest.mark.parametrize("is_backlog", [False, True])
@@ -305,7 +306,7 @@ async def test_a_record_sees_its_own_change_if_the_table_is_declared_first(
     events: list[Event] = [("in", "a", 1, START_MS), ("in", "a", 1, START_MS), ("in", "a", 1, START_MS + 1)]
     results = await run(app, events, is_backlog=is_backlog)
     assert results == ([[1], [2], [3]] if is_table_first else [[None], [1], [2]])
-    assert len(list_lookup_warnings(app.topology)) == (0 if is_table_first else 1)
+    assert len(list_lookup_warnings(find_plan(app.topology))) == (0 if is_table_first else 1)
 
 
 @pytest.mark.parametrize("is_backlog", [False, True])
@@ -320,7 +321,7 @@ async def test_records_with_one_time_see_their_own_change_or_the_start_warns(
     events: list[Event] = [("in", "a", 1, START_MS)] * 3
     results = await run(app, events, is_backlog=is_backlog)
     assert results == ([[3], [3], [3]] if is_backlog and not shares_topic else [[1], [2], [3]])
-    assert len(list_lookup_warnings(app.topology)) == (0 if shares_topic else 1)
+    assert len(list_lookup_warnings(find_plan(app.topology))) == (0 if shares_topic else 1)
 
 
 @pytest.mark.virtual_time

@@ -14,8 +14,7 @@ import pytest
 
 from redbroker import Consumer, RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.streams.plan.continuation import adopt, adopt_topics
-from redbroker.streams.plan.stored_layout import lay_out_as_before
+from redbroker.streams.plan.steps import adopt_state, make_plan
 from redbroker.streams.state.description import Application, read_application
 from tests.support.repetitions import seeds
 from tests.support.servers import Server
@@ -445,11 +444,8 @@ def build_table_operations(operations: list[str], *, has_names: bool, url: str |
 
 def continue_description(app: RedBroker, previous: Application) -> Application:
     """Return the description that the start of an app would store, or raise its refusal."""
-    lay_out_as_before(app.topology, previous)
-    topics, _ = adopt_topics(previous, app.topology.describe("shop"))
-    app.topology.move_topics(topics)
-    _, current = adopt(previous, app.topology.describe("shop"))
-    return read_application("shop", current.stored())
+    plan = adopt_state(make_plan(app.topology, previous), previous, partition_counts={})
+    return read_application("shop", plan.stored.stored())
 
 
 def list_readers_of_messages(application: Application) -> list[tuple[str, str]]:

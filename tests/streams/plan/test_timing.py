@@ -15,6 +15,7 @@ from redbroker.app.testing.app_test import MemoryConnection
 from redbroker.client.clock import Clock
 from redbroker.engine import Engine
 from redbroker.settings.config import Settings
+from redbroker.streams.declare.topology import find_plan
 from redbroker.streams.run.operators.process import KeyContext
 from tests.support.apps import instance_of
 from tests.support.servers import Server
@@ -68,8 +69,7 @@ async def write(url: str, rows: list[Row]) -> None:
 )
 def test_what_a_task_depends_on(app: RedBroker, build: Callable[[Any], Any], on_time: bool, on_order: bool) -> None:
     build(app.stream("sales").repartition(name="all"))
-    app.topology.subtopologies()
-    source = app.topology.sources["test-all"]
+    source = find_plan(app.topology).sources["test-all"]
     assert (source.depends_on_time, source.depends_on_order) == (on_time, on_order)
 
 

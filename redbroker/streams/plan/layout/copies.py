@@ -1,4 +1,4 @@
-"""Adds the copies that `cycles.py` has planned to a topology, and names them."""
+"""Adds the copies that `cycles.py` has planned to the draft of a plan, and names them."""
 
 from __future__ import annotations
 
@@ -6,9 +6,10 @@ import re
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from redbroker.streams.plan.graph import Graph
     from redbroker.streams.plan.layout.cycles import Layout
     from redbroker.streams.plan.nodes import Node
 
@@ -16,16 +17,7 @@ READER_NAME_MAX = 60
 """How many characters of its reader's name a copy gets. The name of a topic has a limit."""
 
 
-class Graph(Protocol):
-    """What copies need of the topology."""
-
-    nodes: list[Node]
-
-    def add(self, node: Node) -> Node:
-        """Add a node and return it."""
-
-
-def add_copies(topology: Graph, connections: Sequence[tuple[Node, Node]], layout: Layout[Node], home: str) -> None:
+def add_copies(draft: Graph, connections: Sequence[tuple[Node, Node]], layout: Layout[Node], home: str) -> None:
     """Lead connections (parent, child) through copies. All children are in one subtopology, and share these.
 
     `home` is the stored name of that subtopology, or "" if it is new.
@@ -35,13 +27,13 @@ def add_copies(topology: Graph, connections: Sequence[tuple[Node, Node]], layout
         if child.add_own_copy is None:
             sharing.setdefault(parent.get_underived(), []).append((parent, child))
         else:
-            copy = child.add_own_copy(_choose_name(topology, [(parent, child)], layout, home))
+            copy = child.add_own_copy(draft, _choose_name(draft, [(parent, child)], layout, home))
             copy.arguments |= {"copy_of": _list_origin_names(parent), "join": child.name}
             _replace_parent(child, parent, copy)
     for original, readers in sharing.items():
         assert original.add_copy is not None
-        name = _choose_name(topology, readers, layout, home)
-        copy = original.add_copy(name)
+        name = _choose_name(draft, readers, layout, home)
+        copy = original.add_copy(draft, name)
         copy.original = original
         if home:  # the copy may be all that a store is connected with
             layout.homes[_find_source(copy)] = home
@@ -51,12 +43,12 @@ def add_copies(topology: Graph, connections: Sequence[tuple[Node, Node]], layout
             copy.arguments["is_partial"] = True
         copies = {original: copy}
         for parent, child in readers:
-            _replace_parent(child, parent, _derive(topology, parent, copies))
+            _replace_parent(child, parent, _derive(draft, parent, copies))
 
 
-def _choose_name(topology: Graph, connections: list[tuple[Node, Node]], layout: Layout[Node], home: str) -> str:
+def _choose_name(draft: Graph, connections: list[tuple[Node, Node]], layout: Layout[Node], home: str) -> str:
     """Return the name of the stored copy for these connections. A new copy is named after a join that reads it."""
-    current_names = {node.name.removesuffix("-source").removesuffix("-sink") for node in topology.nodes}
+    current_names = {node.name.removesuffix("-source").removesuffix("-sink") for node in draft.nodes}
     for parent, child in connections:
         for name in layout.copies.get((parent, child, home), []):
             if name not in current_names:
@@ -92,13 +84,13 @@ def _replace_parent(child: Node, parent: Node, copy: Node) -> None:
     child.parents = tuple(copy if node is parent else node for node in child.parents)
 
 
-def _derive(topology: Graph, node: Node, copies: dict[Node, Node]) -> Node:
-    """Return the copy of a node from `copies`. If that of a derived table is missing, add it there and to the topology.
+def _derive(draft: Graph, node: Node, copies: dict[Node, Node]) -> Node:
+    """Return the copy of a node from `copies`. If that of a derived table is missing, add it there and to the draft.
 
     A derived table is computed again from the copy of its parent. So its rows need not be encoded, and it keeps the
     `history` and `ttl` of that parent.
     """
     if node not in copies:
-        parent = _derive(topology, node.parents[0], copies)
-        copies[node] = topology.add(replace(node, name=f"{parent.name}-{node.name}", parents=(parent,), original=node))
+        parent = _derive(draft, node.parents[0], copies)
+        copies[node] = draft.add(replace(node, name=f"{parent.name}-{node.name}", parents=(parent,), original=node))
     return copies[node]

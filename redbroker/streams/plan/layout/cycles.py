@@ -12,7 +12,7 @@ The graph of nodes has no cycles. But connected nodes share a task, and a task c
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import permutations
 from typing import Generic, Protocol, Self, TypeVar
 
@@ -84,6 +84,17 @@ class Layout(Generic[N]):
     uncopyable: set[N] = field(default_factory=set)
     partial: set[str] = field(default_factory=set)
     taken_names: set[str] = field(default_factory=set)
+
+    def translate(self, nodes: Mapping[N, N]) -> Layout[N]:
+        """Return this layout for a duplicate of its graph. `nodes` has the duplicate of each node."""
+        return replace(
+            self,
+            homes={nodes[node]: home for node, home in self.homes.items()},
+            copies={(nodes[parent], nodes[child], home): names for (parent, child, home), names in self.copies.items()},
+            incomplete={(nodes[parent], nodes[child]) for parent, child in self.incomplete},
+            fetchable={(nodes[parent], nodes[child]) for parent, child in self.fetchable},
+            uncopyable={nodes[node] for node in self.uncopyable},
+        )
 
     def list_shared_sources(self) -> list[list[N]]:
         """Return the sources of each stored group. They stay together, even if nothing joins them any more."""

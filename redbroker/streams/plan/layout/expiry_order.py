@@ -11,19 +11,24 @@ time, or if a lookup reads the store itself: it does not see expired rows.
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from redbroker.streams.plan.delays import list_senders
 
 if TYPE_CHECKING:
     from redbroker.streams.plan.nodes import Node
+    from redbroker.streams.plan.plan import Plan
 
 
-def find_timed_expiries(nodes: Sequence[Node], sinks: Mapping[Node, Node]) -> set[Node]:
-    """Return the stores with `ttl` whose deletions reach an operation that depends on when they come.
+def mark_timed_expiries(plan: Plan) -> Plan:
+    """Set `is_timed` for the stores with `ttl` that must delete each row at its time."""
+    stores = _find_timed_expiries(plan.nodes, plan.sinks_by_source)
+    return plan.with_changes(nodes=[replace(store, is_timed=True) for store in stores])
 
-    The arguments are those of `delays.set_source_delays`.
-    """
+
+def _find_timed_expiries(nodes: Sequence[Node], sinks: Mapping[Node, Node]) -> set[Node]:
+    """Return the stores with `ttl` whose deletions reach an operation that depends on when they come."""
     timed = _find_stored_in_order(nodes, sinks)
     reaching: dict[Node, set[Node]] = {}  # the stores with `ttl` whose deletions change the results of each node
     passed_on: dict[Node, set[Node]] = {}  # those of them whose rows have passed another store, or an internal topic

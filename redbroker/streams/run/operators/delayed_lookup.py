@@ -14,7 +14,7 @@ from redbroker.streams.state.stores.store import TIME
 if TYPE_CHECKING:
     from redbroker.streams.advice.missed_changes import MissedChanges
     from redbroker.streams.plan.joins import Joiner
-    from redbroker.streams.plan.lookups import TableStore
+    from redbroker.streams.plan.nodes import TableStore
     from redbroker.streams.run.context import TaskContext
     from redbroker.streams.state.records import Headers, Row
     from redbroker.streams.state.stores.view import RowLookup

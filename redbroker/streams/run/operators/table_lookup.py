@@ -16,7 +16,7 @@ from redbroker.streams.state.timestamps import format_time
 if TYPE_CHECKING:
     from redbroker.streams.advice.missed_changes import MissedChanges
     from redbroker.streams.plan.joins import Joiner
-    from redbroker.streams.plan.lookups import TableStore
+    from redbroker.streams.plan.nodes import TableStore
     from redbroker.streams.run.context import TaskContext
     from redbroker.streams.state.records import Records
     from redbroker.streams.state.stores.view import RowLookup

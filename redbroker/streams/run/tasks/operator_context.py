@@ -16,7 +16,8 @@ from redbroker.streams.state.stores.task_state import TaskState
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.streams.stored_task import StateReads
-    from redbroker.streams.plan.nodes import Subtopology
+    from redbroker.streams.plan.nodes import Node, Subtopology
+    from redbroker.streams.plan.plan import Plan
     from redbroker.streams.run.counts import Counts
     from redbroker.streams.run.failures import Failures
     from redbroker.streams.run.outputs.outputs import Outputs
@@ -54,11 +55,16 @@ class OperatorContext:
         self.has_marks = self.failures.continues
         self.dead_letters = DeadLetters(self, self.failures)
 
-    def find_copy(self, table: str) -> str | None:
-        """Return the store of this task's copy of the table with this node name; None if the task has no copy of it."""
+    @property
+    def plan(self) -> Plan:
+        """The plan of the app."""
+        return self.subtopology.plan
+
+    def find_copy(self, table: str) -> Node | None:
+        """Return this task's stored copy of the table with this node name; None if the task has no copy of it."""
         for node in self.subtopology.nodes:
             if node.stores and node.original is not None and node.original.name == table:
-                return node.stores[0]
+                return node
         return None
 
     def open_other_task(self, subtopology: Subtopology) -> OperatorContext:

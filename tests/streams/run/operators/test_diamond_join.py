@@ -11,6 +11,7 @@ import pytest
 
 from redbroker import RedBroker
 from redbroker.engine import Engine
+from redbroker.streams.declare.topology import find_plan
 from redbroker.streams.run.operator import Transform
 from redbroker.streams.state.records import Records
 from tests.streams.run.tasks.test_mixed import Batches
@@ -168,7 +169,7 @@ async def test_a_deletion_that_reaches_both_sides_through_a_copy_deletes_the_row
     join(staff, teams).to("out")
     app.stream("visits", partitions=1).join(staff, pair).to("visited")  # it depends on time, so the cycle is cut
     async with app.test() as t:
-        assert any(node.original for node in app.topology.nodes)
+        assert any(node.original for node in find_plan(app.topology).nodes)
         for name in ("ann", "bob"):
             await t.send("staff", {"boss": "ann"}, key=name)
         assert await app.query("joined").get("ann") is not None

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.streams.declare.topology import Topology
+from redbroker.streams.plan.graph import Graph
 from redbroker.streams.plan.nodes import Node
+from redbroker.streams.plan.plan import Plan
 from redbroker.streams.run.counts import Counts
 from redbroker.streams.run.operator import Operator
 from redbroker.streams.run.operators.map_async import MapAsync
@@ -19,6 +20,6 @@ async def test_the_error_of_a_call_is_raised_as_it_is() -> None:
 
     records = Records.from_rows([("a", value, 0, (), 0) for value in (1, 0, 2)])
     node = Node("invert", "map_async", parents=(), make=lambda task: Operator())
-    guard = NoneGuard(NoneRule(Topology(), invert), node, Counts())
+    guard = NoneGuard(NoneRule(invert), Plan.from_graph(Graph([node])), "invert", Counts())
     with pytest.raises(ZeroDivisionError):
         await MapAsync(invert, concurrency=2, guard=guard).process(records)

@@ -15,6 +15,7 @@ from redbroker import RedBroker, hopping, session, tumbling
 from redbroker.app.streams.failures import StreamFailures
 from redbroker.client.clock import Clock
 from redbroker.engine import Engine
+from redbroker.streams.declare.topology import find_plan
 from redbroker.streams.run.tasks.task import Task
 from redbroker.streams.state.values.serdes import JSON, TEXT
 from tests.streams.kafka.driver import Driver
@@ -106,7 +107,7 @@ class Batches(Driver):
             self._tasks[topic].add(topic, [self._record(topic, TEXT.encode(key), JSON.encode(value), time_ms)])
 
     def failures(self) -> StreamFailures:
-        return StreamFailures(self._app.topology, "app", Clock(), 1 << 50)
+        return StreamFailures(find_plan(self._app.topology), "app", Clock(), 1 << 50)
 
     async def run(self, most: int) -> None:
         tasks: list[Task] = list(dict.fromkeys(self._tasks.values()))
