@@ -44,6 +44,7 @@ from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.jobs.records import list_priority_topics
 from redbroker.settings.config import SettingsError
 from redbroker.streams.state.query import Query
+from redbroker.streams.state.values.query_types import QueryTypes
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
@@ -390,16 +391,21 @@ class RedBroker(StreamSources, EarlierAttributes):
         self._declared.hooks.process.append(Hook(hook))
         return hook
 
-    def query(self, store: str) -> Query:
+    def query(self, store: str, *, key: Any = None, value: Any = None) -> Query:
         """Return a reader for a store of the app's streams. Any process with the same `application_id` can use it.
 
-        total = await app.query("spend").get("u42")
+        key, value   the types as which it returns keys and values, such as a dataclass. Without them, a process that
+                     does not declare the streams gets the objects of your classes as strings and dicts
 
-        Raises `SettingsError` if the app has no `application_id`.
+        total = await app.query("spend").get("u42")
+        total = app.query("spend").blocking.get("u42")  # without async
+
+        Raises `SettingsError` if the app has no `application_id`, and TypeError if `key` or `value` is not a type.
         """
         if self._declared.config.application_id is None:
             raise SettingsError('A query needs the name of an app. Fix: RedBroker(…, application_id="fraud").')
-        return Query(self._host.stores, store)
+        types = QueryTypes(self.topology.types, key, value)
+        return Query(self._host.stores, store, types=types, calls=self._host.calls)
 
     # --- sending -------------------------------------------------------------------------------------------------
 

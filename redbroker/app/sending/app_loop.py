@@ -343,7 +343,7 @@ class AppLoop:
                 and self.claimed_loop.is_running()
             ):
                 raise RuntimeError(
-                    "This call would block the event loop of the app. Fix: `await queue.send(…)`, without `.blocking`."
+                    "This call would block the event loop of the app. Fix: `await` the call, without `.blocking`."
                 )
             seen_failure_count = self._start_failure_count
             while self.loop is None or self._closing:

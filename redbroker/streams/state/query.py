@@ -12,8 +12,9 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from redbroker.base.advice import Advice
 from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error, suggest_similar_name
@@ -24,7 +25,8 @@ from redbroker.streams.plan.windows import make_window_end_function
 from redbroker.streams.state.description import PRIVATE, Application, read_application
 from redbroker.streams.state.stores.key_window import decode_windows
 from redbroker.streams.state.stores.store import TIME
-from redbroker.streams.state.values.serdes import BYTES, Serde
+from redbroker.streams.state.values.query_types import QueryTypes, make_reader_key_serde
+from redbroker.streams.state.values.serdes import BYTES, NO_RESULT, Serde
 from redbroker.streams.state.values.windowed_key import WindowedKey, get_partitioning_bytes, make_windowed_serde
 from redbroker.wire.partitioner import choose_partition
 
@@ -34,9 +36,12 @@ if TYPE_CHECKING:
     from redbroker.streams.plan.plan import Plan
 
 
+T = TypeVar("T")
+
 DESCRIPTION_CACHE_S = 5.0
 """How long the description of an application is used before it is read again."""
 PAGE_KEYS = 1_000
+FIRST_CURSOR = b"0"
 WINDOWS_MAX = 1_000_000
 END_OF_TIME_MS = 1 << 62
 KINDS = ("values", "states", "windows", "key-windows")
@@ -64,6 +69,8 @@ class StoreLocation(NamedTuple):
     value: Serde
     get_window_end: Callable[[int], int]  # returns a window's end for its start; only for the kind `windows`
     tasks: list[TaskKeys]
+    key_encoding: str = "bytes"  # as in `StoredState`
+    value_encoding: str = "bytes"
 
     @property
     def has_windows(self) -> bool:
@@ -73,6 +80,25 @@ class StoreLocation(NamedTuple):
     def decode(self, stored: bytes) -> Any:
         """Decode a stored value, and skip its timestamp prefix. Only the kind `states` has no such prefix."""
         return self.value.decode(stored if self.kind == "states" else stored[TIME.size :])
+
+    def decode_field(self, field: bytes, stored: bytes, start_ms: int | None) -> list[tuple[Any, Any]]:
+        """Return the (key, value) pairs in one field of a hash. `start_ms` is set for the hash of a time window."""
+        key = self.key.decode(field)
+        if self.kind == "key-windows":
+            return self.decode_key_windows(key, stored)
+        if start_ms is not None:
+            key = WindowedKey(key, start_ms, self.get_window_end(start_ms))
+        return [(key, self.decode(stored))]
+
+    def decode_key_windows(
+        self, key: Any, stored: bytes | None, first_ms: int = 0, last_ms: int = END_OF_TIME_MS
+    ) -> list[tuple[WindowedKey[Any], Any]]:
+        """Return the sessions or sliding windows of a key that start between two times, with their values."""
+        return [
+            (WindowedKey(key, window.start_ms, window.end_ms), self.value.decode(window.data))
+            for window in decode_windows(stored)
+            if first_ms <= window.start_ms <= last_ms and window.data != NO_RESULT
+        ]
 
 
 class Stores:
@@ -100,8 +126,11 @@ class Stores:
         self._on_change = on_change or (lambda application: plan)
         self._prefix = engine.settings.key_prefix
         self._applications = Applications(engine.storage, engine.durability, self._prefix)
-        self._serdes = {"text": plan.types.key, "json": plan.types.value, "bytes": BYTES}
-        self._serdes |= {f"windows of {name}": make_windowed_serde(serde) for name, serde in self._serdes.items()}
+        types = plan.types
+        self._value_serdes = _list_serdes(text=types.key, json=types.value)
+        self._key_serdes = _list_serdes(
+            text=make_reader_key_serde(types, "text"), json=make_reader_key_serde(types, "json")
+        )
         self._application: Application | None = None
         self._description_json: bytes | None = None
         self._written_stores: set[str] = set()  # by their names in Redis
@@ -129,19 +158,21 @@ class Stores:
             self._loaded_at_s = -math.inf  # a deployment can add the store at any moment, in another form
             STORE_NOT_WRITTEN.about(application=self._application_id, store=name).remind()
         store = part.stores[stored_name]
-        if store.kind not in KINDS or not {store.key, store.value} <= self._serdes.keys():
+        if store.kind not in KINDS or not {store.key, store.value} <= self._key_serdes.keys():
             raise make_later_version_error(f"The store {name!r} has an unknown form")
         # Only the first store of a node can be queried, and `node.format` describes that one.
         declared_format = next((node.format for node in self._plan.nodes if name in node.stores[:1]), None)
-        key = declared_format.key if declared_format else self._serdes[store.key]
-        value = declared_format.value if declared_format else self._serdes[store.value]
+        key = declared_format.key if declared_format else self._key_serdes[store.key]
+        value = declared_format.value if declared_format else self._value_serdes[store.value]
         # Other kinds never call `get_window_end`, so `int` is only a placeholder.
         get_window_end = make_window_end_function(store.window) if store.kind == "windows" else int
         tasks = [
             TaskKeys(self._prefix, self._application_id, part.name, partition, stored_names)
             for partition in range(part.partitions or 1)  # 0: its topics do not exist yet
         ]
-        return StoreLocation(store.kind, key, value, get_window_end, tasks)
+        return StoreLocation(
+            store.kind, key, value, get_window_end, tasks, key_encoding=store.key, value_encoding=store.value
+        )
 
     async def _load_application(self) -> Application:
         """Return the stored description, which is cached for a few seconds. Raises RESOURCE_NOT_FOUND without one."""
@@ -162,6 +193,18 @@ class Stores:
             self._written_stores = {name for operation in self._application.operations() for name in operation.stores}
             self._loaded_at_s = time.monotonic()
         return self._application
+
+
+def _list_serdes(text: Serde, json: Serde) -> dict[str, Serde]:
+    """Return a serde for each encoding that the description of a store can name."""
+    serdes = {"text": text, "json": json, "bytes": BYTES}
+    return serdes | {f"windows of {name}": make_windowed_serde(serde) for name, serde in serdes.items()}
+
+
+class BlockingCalls(Protocol):
+    """Runs a call in the event loop of the app, and blocks until it ends."""
+
+    def run(self, work: Callable[[], Coroutine[Any, Any, T]], *, only_reads: bool = False) -> T: ...
 
 
 class StoreReads(Protocol):
@@ -185,10 +228,25 @@ class Query:
     total = await spend.get("u42")
     """
 
-    def __init__(self, stores: Callable[[], StoreReads], store: str) -> None:
-        """`stores` is called with each read, so the app needs no connection yet."""
+    def __init__(
+        self,
+        stores: Callable[[], StoreReads],
+        store: str,
+        *,
+        types: QueryTypes | None = None,
+        calls: BlockingCalls | None = None,
+    ) -> None:
+        """`stores` is called with each read, so the app needs no connection yet. Only `blocking` needs `calls`."""
         self._get_stores = stores
         self._store = store
+        self._types = types
+        self._calls = calls
+
+    @property
+    def blocking(self) -> BlockingQuery:
+        """This query with synchronous methods, for code such as Django and Flask: `spend.blocking.get("u42")`."""
+        assert self._calls is not None
+        return BlockingQuery(self, self._calls)
 
     @property
     def _stores(self) -> StoreReads:
@@ -205,7 +263,7 @@ class Query:
 
         total = await app.query("spend").get("u42")
         """
-        location = await self._stores.find(self._store)
+        location = await self._locate()
         if location.has_windows:
             if not isinstance(key, WindowedKey):
                 raise TypeError(
@@ -225,7 +283,7 @@ class Query:
 
         totals = await app.query("spend").get_many(["u42", "u43"])
         """
-        location = await self._stores.find(self._store)
+        location = await self._locate()
         if location.has_windows:
             windowed_keys = list(keys)
             values = await asyncio.gather(*map(self.get, windowed_keys))
@@ -240,7 +298,7 @@ class Query:
         The store must have no windows. A key that occurs twice in `keys` gets two separately decoded values. Raises a
         KafkaError with RESOURCE_NOT_FOUND if the application has no such store.
         """
-        location = await self._stores.find(self._store)
+        location = await self._locate()
         fields = [None if key is None else (location.key.encode(key) or b"") for key in keys]
         stored = await self._read_fields(location, [field for field in fields if field is not None])
         values = [None if field is None else stored.get(field) for field in fields]
@@ -255,7 +313,7 @@ class Query:
         for window, count in (await app.query("per-minute").windows("u42")).items():
             print(window.start_ms, count)
         """
-        location = await self._stores.find(self._store)
+        location = await self._locate()
         if not location.has_windows:
             raise TypeError(f"The store {self._store!r} has no windows. Fix: use get().")
         return await self._read_windows(location, key, first_ms, last_ms)
@@ -269,33 +327,46 @@ class Query:
         async for user, total in app.query("spend").items():
             print(user, total)
         """
-        location = await self._stores.find(self._store)
-        for task in location.tasks:
-            if location.kind == "windows":  # one hash per window, with a field per key
-                for start_ms in await self._load_window_starts(task, first_ms=0, last_ms=END_OF_TIME_MS):
-                    async for field, stored in self._scan(task.window(self._store, start_ms)):
-                        key = WindowedKey(location.key.decode(field), start_ms, location.get_window_end(start_ms))
-                        yield key, location.decode(stored)
-            elif location.kind == "key-windows":  # one hash, whose values each have all windows of a key
-                async for field, stored in self._scan(task.store(self._store)):
-                    key = location.key.decode(field)
-                    for window in decode_windows(stored):
-                        yield WindowedKey(key, window.start_ms, window.end_ms), location.value.decode(window.data)
-            else:
-                async for field, stored in self._scan(task.store(self._store)):
-                    yield location.key.decode(field), location.decode(stored)
+        location = await self._locate()
+        for redis_key, start_ms in await self._list_hashes(location):
+            async for field, stored in self._scan(redis_key):
+                for item in location.decode_field(field, stored, start_ms):
+                    yield item
 
     # --- values --------------------------------------------------------------------------------------------------
 
+    async def _locate(self) -> StoreLocation:
+        """Return where the store is, with the serdes for the types that the reader has asked for."""
+        location = await self._stores.find(self._store)
+        if self._types is None:
+            return location
+        key = self._types.adapt_key(location.key, location.key_encoding, has_windows=location.has_windows)
+        value = self._types.adapt_value(location.value, location.value_encoding)
+        return location._replace(key=key, value=value)
+
+    async def _list_hashes(self, location: StoreLocation) -> list[tuple[bytes, int | None]]:
+        """Return the Redis keys of all hashes of the store. Each time window has its own, and comes with its start."""
+        if location.kind != "windows":
+            return [(task.store(self._store), None) for task in location.tasks]
+        hashes: list[tuple[bytes, int | None]] = []
+        for task in location.tasks:
+            starts_ms = await self._load_window_starts(task, first_ms=0, last_ms=END_OF_TIME_MS)
+            hashes += [(task.window(self._store, start_ms), start_ms) for start_ms in starts_ms]
+        return hashes
+
     async def _scan(self, redis_key: bytes) -> AsyncIterator[tuple[bytes, bytes]]:
         """Yield all fields and values of a Redis hash, page by page."""
-        cursor = b"0"
-        while True:
-            cursor, page = await self._stores.call(redis_key, "HSCAN", redis_key, cursor, "COUNT", PAGE_KEYS)
-            for field, value in zip(page[::2], page[1::2], strict=True):
+        cursor: bytes | None = FIRST_CURSOR
+        while cursor is not None:
+            page, cursor = await self._read_page(redis_key, cursor)
+            for field, value in page:
                 yield field, value
-            if cursor == b"0":
-                return
+
+    async def _read_page(self, redis_key: bytes, cursor: bytes) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
+        """Return some fields and values of a Redis hash, and the cursor of the next page; None after the last one."""
+        next_cursor, reply = await self._stores.call(redis_key, "HSCAN", redis_key, cursor, "COUNT", PAGE_KEYS)
+        page = list(zip(reply[::2], reply[1::2], strict=True))
+        return page, None if next_cursor == FIRST_CURSOR else next_cursor
 
     async def _read_fields(self, location: StoreLocation, fields: Iterable[bytes]) -> dict[bytes, bytes]:
         """Return the stored value of each of these hash fields (encoded keys) that exists in the store.
@@ -343,11 +414,7 @@ class Query:
         decode = location.value.decode
         if location.kind == "key-windows":  # one stored value has all windows of the key
             stored = (await self._read_fields(location, [field])).get(field)
-            return {
-                WindowedKey(key, window.start_ms, window.end_ms): decode(window.data)
-                for window in decode_windows(stored)
-                if first_ms <= window.start_ms <= last_ms
-            }
+            return dict(location.decode_key_windows(key, stored, first_ms, last_ms))
         # Otherwise each window is a hash of its own, with a field per key.
         expected_task = location.tasks[choose_partition(get_partitioning_bytes(field), len(location.tasks))]
         values = await self._read_task_windows(expected_task, field, first_ms, last_ms)
@@ -391,3 +458,53 @@ class Query:
         )
         members = reply[::2]  # members and scores alternate
         return [start_ms for start_ms in map(int, members) if first_ms <= start_ms <= last_ms]
+
+
+class BlockingQuery:
+    """Reads a store from synchronous code, such as Django and Flask: `query.blocking` returns it.
+
+    Any thread can use it. If the app does not run in this process, the first call starts it in a thread, without its
+    handlers and streams. The methods raise the errors of those of `Query`, and RuntimeError if they would block the
+    event loop of the app.
+
+    total = app.query("spend").blocking.get("u42")
+    """
+
+    def __init__(self, query: Query, calls: BlockingCalls) -> None:
+        self._query = query
+        self._calls = calls
+
+    def get(self, key: Any) -> Any:
+        """Return the value of a key; None if there is none."""
+        return self._read(partial(self._query.get, key))
+
+    def get_many(self, keys: Iterable[Any]) -> dict[Any, Any]:
+        """Return a dict with the values of some keys, with one request per partition. Missing keys are omitted."""
+        listed_keys = list(keys)  # in this thread, because a lazy query of Django refuses to run in an event loop
+        return self._read(partial(self._query.get_many, listed_keys))
+
+    def get_each(self, keys: Sequence[Any]) -> list[Any]:
+        """Return a list with the value of each key, in their order; None for a missing key. Not for windows."""
+        return self._read(partial(self._query.get_each, list(keys)))
+
+    def windows(self, key: Any, first_ms: int = 0, last_ms: int = END_OF_TIME_MS) -> dict[WindowedKey[Any], Any]:
+        """Return the values of a key's windows that start between two times (epoch ms, inclusive), oldest first."""
+        return self._read(partial(self._query.windows, key, first_ms, last_ms))
+
+    def items(self) -> Iterator[tuple[Any, Any]]:
+        """Iterate over all (key, value) pairs of the store, in any order. It reads about 1,000 at a time.
+
+        Changes during the iteration may be seen or not. If a store grows meanwhile, a key can appear twice.
+        """
+        # Each page is a call of its own, because the app can move to another event loop between two of them.
+        query = self._query
+        location = self._read(query._locate)
+        for redis_key, start_ms in self._read(partial(query._list_hashes, location)):
+            cursor: bytes | None = FIRST_CURSOR
+            while cursor is not None:
+                page, cursor = self._read(partial(query._read_page, redis_key, cursor))
+                for field, stored in page:
+                    yield from location.decode_field(field, stored, start_ms)
+
+    def _read(self, read: Callable[[], Coroutine[Any, Any, T]]) -> T:
+        return self._calls.run(read, only_reads=True)

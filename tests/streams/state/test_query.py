@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import dataclass
 from datetime import timedelta
 
@@ -120,3 +121,40 @@ async def test_the_results_of_closed_windows_are_read_by_another_process(valkey:
         assert [each async for each in closed.items()] == [(WindowedKey("u1", 0, 1000), 2)]
         with pytest.raises(TypeError, match="not str"):
             await closed.get("u1")
+
+
+def test_blocking_queries_in_a_synchronous_test_and_its_handlers() -> None:
+    app = shop()
+    app.stream("clicks").group_by_key().windowed_by(tumbling("1d")).count(store="days")
+    spend = app.query("spend").blocking
+    answers = []
+
+    @app.topic("requests", value=str).subscribe(group="answers")
+    def answer(user: str) -> None:
+        answers.append(spend.get(user))
+
+    with app.test() as t:
+        t.send("orders", {"cents": 5}, key="u1")
+        t.send("clicks", 1, key="u1", timestamp_ms=0)
+        t.send("requests", "u1")
+        assert answers == [5]
+        assert spend.get_many(user for user in ("u1", "u2")) == {"u1": 5}
+        assert spend.get_each(["u2", "u1"]) == [None, 5]
+        days = app.query("days").blocking
+        assert days.windows("u1") == dict(days.items()) == {WindowedKey("u1", 0, 86_400_000): 1}
+        assert days.windows("u1", first_ms=1) == {}
+
+
+async def test_blocking_queries_start_a_reader_that_does_not_run(valkey: Server) -> None:
+    expected = {f"u{number}": number for number in range(5_000)}  # more than a page in each partition
+    async with shop(valkey.url) as app:
+        await asyncio.gather(*(app.send("orders", {"cents": cents}, key=user) for user, cents in expected.items()))
+        await until_settled(app)
+        with pytest.raises(RuntimeError, match="`await` the call"):
+            app.query("spend").blocking.get("u1")
+        assert await asyncio.to_thread(app.query("spend").blocking.get, "u1") == 1
+    reader = RedBroker(valkey.url, application_id="shop")
+    items = reader.query("spend").blocking.items()
+    first_item = await asyncio.to_thread(next, items)
+    async with reader:  # the reader moves to this event loop in the middle of the iteration
+        assert dict([first_item, *await asyncio.to_thread(list, items)]) == expected

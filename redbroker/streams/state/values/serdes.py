@@ -66,6 +66,8 @@ class SchemaSerde(CustomSerde):
     schema: RegistrySchema
 
 
+NO_RESULT = b"null"
+"""The stored aggregate of a session or sliding window that has records, but no number for `sum` and the like."""
 STRICT_JSON_OPTIONS = (
     orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_SUBCLASS
 )
