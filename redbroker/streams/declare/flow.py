@@ -72,6 +72,9 @@ class Flow(Generic[K, V]):
     rekeyed      whether an operation has changed the keys, so that equal keys may be in different partitions
     """
 
+    _regroup: Callable[[str | None], Any] | None = None
+    """Groups these results for `top`, through an internal topic with this name. None if they cannot be ranked."""
+
     def __init__(self, app: App, node: Node, key: Serde = TEXT, value: Serde = JSON, rekeyed: bool = False) -> None:
         self._app = app
         self._node = node

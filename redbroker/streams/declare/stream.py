@@ -11,6 +11,7 @@ two parameters.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
+from decimal import Decimal
 from functools import partial
 from itertools import chain, repeat
 from types import GeneratorType
@@ -22,6 +23,16 @@ from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.streams.advice.missed_changes import MissedChanges
 from redbroker.streams.declare.flow import Flow, K, New, Result, V, add_source
 from redbroker.streams.declare.global_table import GlobalRows, GlobalTable
+from redbroker.streams.declare.summaries import (
+    RANKING_KEY,
+    Divisible,
+    Summable,
+    declare_extreme,
+    declare_mean,
+    declare_sum,
+    declare_top,
+    rank_keys,
+)
 from redbroker.streams.declare.table import Table, add_stored_table, add_table
 from redbroker.streams.declare.windowed import Windowed
 from redbroker.streams.plan.durations import parse_duration_ms
@@ -46,13 +57,14 @@ from redbroker.streams.run.operators.map_async import MapAsync
 from redbroker.streams.run.operators.process import KeyContext, Process
 from redbroker.streams.run.operators.sink import Sink, SinkByRecord
 from redbroker.streams.run.operators.stream_join import StreamJoin
+from redbroker.streams.run.operators.summaries import Summary, SummaryAggregate
 from redbroker.streams.run.operators.table_lookup import TableLookup
 from redbroker.streams.run.tombstones import NoneGuard, NoneRule
 from redbroker.streams.state.records import Records
 from redbroker.streams.state.values.encodings import detect_encoding
 from redbroker.streams.state.values.serdes import CustomSerde, Serde
 from redbroker.streams.state.values.shapes import add_json_fallback
-from redbroker.streams.state.values.windowed_key import WindowedSerde
+from redbroker.streams.state.values.windowed_key import WindowedKey, WindowedSerde
 
 if TYPE_CHECKING:
     from redbroker.streams.run.context import TaskContext
@@ -350,6 +362,29 @@ class Stream(Flow[K, V]):
         """
         stream = self.repartition(name=name) if self._rekeyed else self
         return Grouped(stream._app, stream._node, stream._key, stream._value)
+
+    def top(
+        self: Stream[WindowedKey[New], V],
+        n: int,
+        function: Callable[[V], object] | None = None,
+        *,
+        store: str | None = None,
+    ) -> Stream[WindowedKey[str], list[tuple[New, V]]]:
+        """Rank the keys of each window by their final results. Return a stream with a list of (key, result) for each.
+
+        The list has the `n` highest results, the highest first. Keys with the same result are in ascending order. The
+        key of a list is `WindowedKey("all", start_ms, end_ms)`. To rank records instead, call `group_by(…).top(…)`.
+
+        function   `function(result)` returns what is compared. Default: the result itself
+        store      the name of the state
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY unless this stream is what an aggregate of tumbling windows
+        with `final()` has returned.
+
+        flights.group_by(lambda flight: flight["dest"]).windowed_by(tumbling("1d")).final().count().top(3)
+        """
+        ranking: Stream[Any, Any] = rank_keys(self, n, function, store)
+        return ranking
 
     def repartition(self, *, partitions: int | None = None, name: str | None = None) -> Stream[K, V]:
         """Return a stream of the same records, sent through an internal topic so that equal keys share a partition.
@@ -713,7 +748,172 @@ class Grouped(Flow[K, V]):
 
         clicks.group_by_key().count(store="clicks-per-user")
         """
-        return self._aggregate("count", lambda: 0, lambda key, value, count: count + 1, store, ttl)
+        counts = self._aggregate("count", lambda: 0, lambda key, value, count: count + 1, store, ttl)
+        if ttl is None:
+            counts._regroup = partial(_group_for_ranking, counts)
+        return counts
+
+    @overload
+    def sum(self: Grouped[K, New | None], *, store: str | None = None, ttl: Span | None = None) -> Table[K, New]: ...
+    @overload
+    def sum(
+        self, function: Callable[[V], Summable[New] | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, New]: ...
+    @overload
+    def sum(
+        self, function: Callable[[K, V], Summable[New] | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, New]: ...
+    def sum(
+        self, function: Callable[..., Any] | None = None, *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, Any]:
+        """Return a table with the sum of the numbers of each key.
+
+        function   `function(value)` or `function(key, value)` returns the number. Default: the value itself
+        store      the name of the state, for `app.query`
+        ttl        delete keys that get no number for so long, in stream time
+
+        None and NaN are left out, like NULL in SQL. A key that has nothing else has no result.
+        Ints stay ints, and Decimals stay exact. Floats are added without rounding errors, as by `math.fsum`.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
+
+        orders.group_by_key().sum(lambda order: order["cents"], store="spend")
+        """
+        return self._summarize(declare_sum(self, function), store, ttl)
+
+    @overload
+    def mean(
+        self: Grouped[K, float | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, float]: ...
+    @overload
+    def mean(
+        self: Grouped[K, Decimal | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, Decimal]: ...
+    @overload
+    def mean(
+        self, function: Callable[[V], Divisible[New] | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, New]: ...
+    @overload
+    def mean(
+        self, function: Callable[[K, V], Divisible[New] | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, New]: ...
+    def mean(
+        self, function: Callable[..., Any] | None = None, *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, Any]:
+        """Return a table with the average of the numbers of each key.
+
+        function   `function(value)` or `function(key, value)` returns the number. Default: the value itself
+        store      the name of the state, for `app.query`
+        ttl        delete keys that get no number for so long, in stream time
+
+        None and NaN are left out, like NULL in SQL. A key that has nothing else has no result.
+        The result is a float, or a Decimal for Decimals.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
+
+        orders.group_by_key().mean(lambda order: order["cents"])
+        """
+        return self._summarize(declare_mean(self, function), store, ttl)
+
+    @overload
+    def min(self: Grouped[K, New | None], *, store: str | None = None, ttl: Span | None = None) -> Table[K, New]: ...
+    @overload
+    def min(
+        self, function: Callable[[V], New | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, New]: ...
+    @overload
+    def min(
+        self, function: Callable[[K, V], New | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, New]: ...
+    def min(
+        self, function: Callable[..., Any] | None = None, *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, Any]:
+        """Return a table with the smallest number, string or datetime of each key.
+
+        function   `function(value)` or `function(key, value)` returns what is compared. Default: the value itself
+        store      the name of the state, for `app.query`
+        ttl        delete keys that get no number for so long, in stream time
+
+        None and NaN are left out, like NULL in SQL. A key that has nothing else has no result.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
+
+        orders.group_by_key().min(lambda order: order["cents"])
+        """
+        return self._summarize(declare_extreme(self, min, function), store, ttl)
+
+    @overload
+    def max(self: Grouped[K, New | None], *, store: str | None = None, ttl: Span | None = None) -> Table[K, New]: ...
+    @overload
+    def max(
+        self, function: Callable[[V], New | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, New]: ...
+    @overload
+    def max(
+        self, function: Callable[[K, V], New | None], *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, New]: ...
+    def max(
+        self, function: Callable[..., Any] | None = None, *, store: str | None = None, ttl: Span | None = None
+    ) -> Table[K, Any]:
+        """Return a table with the largest number, string or datetime of each key.
+
+        function   `function(value)` or `function(key, value)` returns what is compared. Default: the value itself
+        store      the name of the state, for `app.query`
+        ttl        delete keys that get no number for so long, in stream time
+
+        None and NaN are left out, like NULL in SQL. A key that has nothing else has no result.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
+
+        orders.group_by_key().max(lambda order: order["cents"])
+        """
+        return self._summarize(declare_extreme(self, max, function), store, ttl)
+
+    @overload
+    def top(
+        self,
+        n: int,
+        function: Callable[[V], object] | None = None,
+        *,
+        distinct: Callable[[V], object] | Callable[[K, V], object] | None = None,
+        store: str | None = None,
+        ttl: Span | None = None,
+    ) -> Table[K, list[V]]: ...
+    @overload
+    def top(
+        self,
+        n: int,
+        function: Callable[[K, V], object],
+        *,
+        distinct: Callable[[V], object] | Callable[[K, V], object] | None = None,
+        store: str | None = None,
+        ttl: Span | None = None,
+    ) -> Table[K, list[V]]: ...
+    def top(
+        self,
+        n: int,
+        function: Callable[..., Any] | None = None,
+        *,
+        distinct: Callable[..., Any] | None = None,
+        store: str | None = None,
+        ttl: Span | None = None,
+    ) -> Table[K, Any]:
+        """Return a table with a list of the `n` highest values of each key.
+
+        function   `function(value)` or `function(key, value)` returns what is compared. Default: the value itself
+        distinct   a function like `function`. Of the values for which it returns the same, only the highest counts
+        store      the name of the state, for `app.query`
+        ttl        delete keys that get no number for so long, in stream time
+
+        None and NaN are left out, like NULL in SQL. A key that has nothing else has no result.
+        The list has whole values, the highest first. Values with the same number are in ascending order, field by field.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
+        It also raises that error for the changes of a table without `distinct`, which would list a row twice.
+
+        orders.group_by_key().top(3, lambda order: order["cents"])
+        """
+        return self._summarize(declare_top(self, n, function, distinct), store, ttl)
 
     def reduce(
         self, function: Callable[[V, V], V], *, store: str | None = None, ttl: Span | None = None
@@ -857,6 +1057,24 @@ class Grouped(Flow[K, V]):
         return add_stored_table(
             self, operation, lambda task: Aggregate(task, name, key, state, initial, update), value, store=name, ttl=ttl
         )
+
+    def _summarize(self, summary: Summary, store: str | None, ttl: Span | None) -> Table[K, Any]:
+        """Add `sum`, `mean`, `min`, `max` or `top` to the topology, and return its stored table."""
+        name = store or self._app.topology.new_name(summary.name)
+        key = self._key
+        value = self._types.value
+        table = add_stored_table(
+            self, summary.name, lambda task: SummaryAggregate(task, name, key, summary), value, store=name, ttl=ttl
+        )
+        if summary.name == "max" and ttl is None:
+            table._regroup = partial(_group_for_ranking, table)
+        return table
+
+
+def _group_for_ranking(results: Table[Any, Any], name: str | None) -> Grouped[str, Any]:
+    """Add operations that bring the changes of a table into one group, as (key, result): `Flow._regroup`."""
+    pairs = results.to_stream().map(lambda key, result: (key, result))
+    return pairs.group_by(lambda pair: RANKING_KEY, name=name)
 
 
 def _list_items(items: Iterable[Any]) -> list[Any]:

@@ -7,11 +7,19 @@ users.filter(lambda user: user["active"]).to("active-users")
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from decimal import Decimal
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast, overload
 
 from redbroker.base.durations import Span
 from redbroker.streams.declare.copied_rows import ReferringRows, make_copied_table, make_copy_operator
 from redbroker.streams.declare.flow import App, Flow, K, MakeOperator, New, Result, V, add_source
+from redbroker.streams.declare.summaries import (
+    Divisible,
+    Summable,
+    declare_mean,
+    declare_sum,
+    rank_keys,
+)
 from redbroker.streams.plan.durations import parse_duration_ms
 from redbroker.streams.plan.graph import Graph
 from redbroker.streams.plan.joins import How, check_join_arguments
@@ -33,6 +41,7 @@ from redbroker.streams.run.operators.foreign_key import (
 )
 from redbroker.streams.run.operators.partial_copy import FetchingView, PartialCopy, PartialCopySink
 from redbroker.streams.run.operators.replacing import Replacing, ReplacingView
+from redbroker.streams.run.operators.summaries import Summary, convert_forwarded
 from redbroker.streams.run.operators.table_aggregate import TableAggregate, make_change_serde, make_regrouper
 from redbroker.streams.run.operators.table_join import JoinedView, RowJoiner, TableJoin
 from redbroker.streams.run.operators.table_source import TableSource
@@ -40,6 +49,7 @@ from redbroker.streams.run.operators.versioned_table import VersionedTable, Vers
 from redbroker.streams.state.stores.view import MappedView, StoredView, View
 from redbroker.streams.state.values.own_types import remove_shapes
 from redbroker.streams.state.values.serdes import BYTES, Serde
+from redbroker.streams.state.values.windowed_key import WindowedKey
 
 if TYPE_CHECKING:
     from redbroker.streams.declare.stream import Stream
@@ -240,6 +250,27 @@ class Table(Flow[K, V]):
         changes = self.stream_type(self._app, node, key, make_change_serde(self._value)).repartition(name=name)
         changes._node.row_serdes = key, changes._value  # lets a task leave out a single change that fails
         return GroupedTable(self._app, changes._node, key)
+
+    @overload
+    def top(
+        self: Table[WindowedKey[New], V], n: int, *, store: str | None = None
+    ) -> Table[WindowedKey[str], list[tuple[New, V]]]: ...  # type: ignore[overload-overlap]
+    @overload
+    def top(self, n: int, *, store: str | None = None) -> Table[str, list[tuple[K, V]]]: ...
+    def top(self, n: int, *, store: str | None = None) -> Table[Any, Any]:
+        """Rank the keys of a running `count` or `max`. Return a table whose row "all" is a list of (key, result).
+
+        The list has the `n` highest results, the highest first. Keys with the same result are in ascending order. With
+        tumbling windows, each window has a row, whose key is `WindowedKey("all", start_ms, end_ms)`. `store` names the
+        state, for `app.query`.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY for any other table. If a result can fall, the `n` highest
+        ones do not tell which key comes next.
+
+        words.group_by(lambda word: word).count().top(10, store="most-common")
+        """
+        ranking: Table[Any, Any] = rank_keys(self, n, function=None, store=store)
+        return ranking
 
     def to_stream(self, *, name: str | None = None) -> Stream[K, V]:
         """Return the changes of the table as a stream.
@@ -483,6 +514,50 @@ class GroupedTable(Flow[K, V]):
             store=store,
         )
 
+    @overload
+    def sum(self: GroupedTable[K, New | None], *, store: str | None = None) -> Table[K, New]: ...
+    @overload
+    def sum(self, function: Callable[[V], Summable[New] | None], *, store: str | None = None) -> Table[K, New]: ...
+    @overload
+    def sum(self, function: Callable[[K, V], Summable[New] | None], *, store: str | None = None) -> Table[K, New]: ...
+    def sum(self, function: Callable[..., Any] | None = None, *, store: str | None = None) -> Table[K, Any]:
+        """Return a table with the sum of the numbers in the rows of each group.
+
+        function   `function(value)` or `function(group, value)` returns the number. Default: the value itself
+        store      the name of the state, for `app.query`
+
+        None and NaN are left out, like NULL in SQL. A group that has nothing else has no result.
+        Ints stay ints, and Decimals stay exact. Floats are added without rounding errors, as by `math.fsum`.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
+
+        orders.group_by(lambda order: order["user"]).sum(lambda order: order["cents"], store="spend")
+        """
+        return self._summarize(declare_sum(self, function, subtracts=True), store)
+
+    @overload
+    def mean(self: GroupedTable[K, float | None], *, store: str | None = None) -> Table[K, float]: ...
+    @overload
+    def mean(self: GroupedTable[K, Decimal | None], *, store: str | None = None) -> Table[K, Decimal]: ...
+    @overload
+    def mean(self, function: Callable[[V], Divisible[New] | None], *, store: str | None = None) -> Table[K, New]: ...
+    @overload
+    def mean(self, function: Callable[[K, V], Divisible[New] | None], *, store: str | None = None) -> Table[K, New]: ...
+    def mean(self, function: Callable[..., Any] | None = None, *, store: str | None = None) -> Table[K, Any]:
+        """Return a table with the average of the numbers in the rows of each group.
+
+        function   `function(value)` or `function(group, value)` returns the number. Default: the value itself
+        store      the name of the state, for `app.query`
+
+        None and NaN are left out, like NULL in SQL. A group that has nothing else has no result.
+        The result is a float, or a Decimal for Decimals.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
+
+        orders.group_by(lambda order: order["user"]).mean(lambda order: order["cents"])
+        """
+        return self._summarize(declare_mean(self, function), store)
+
     def reduce(
         self, add: Callable[[V, V], V], subtract: Callable[[V, V], V], *, store: str | None = None
     ) -> Table[K, V]:
@@ -547,6 +622,11 @@ class GroupedTable(Flow[K, V]):
         subtracting = warn_if_return_missing(subtract, adapt_to_key(subtract, extra_arguments=1))
         return self._aggregate("aggregate", initial, adding, subtracting, store)
 
+    def _summarize(self, summary: Summary, store: str | None) -> Table[K, Any]:
+        """Add `sum` or `mean` of the groups to the topology, and return its stored table."""
+        assert summary.subtract is not None
+        return self._aggregate(summary.name, summary.initial, summary.update, summary.subtract, store, summary)
+
     def _aggregate(
         self,
         operation: str,
@@ -554,19 +634,20 @@ class GroupedTable(Flow[K, V]):
         add: Callable[[Any, Any, Any], Any],
         subtract: Callable[[Any, Any, Any], Any],
         store: str | None,
+        summary: Summary | None = None,
     ) -> Table[K, Any]:
         """Add an aggregate of the groups to the topology, whose functions all take the key. Return its stored table."""
         name = store or self._app.topology.new_name(operation)
         key = self._key
         value = self._types.value
-        state = self._types.state
-        table = add_stored_table(
-            self,
-            operation,
-            lambda task: TableAggregate(task, name, key, state, initial, add, subtract),
-            value,
-            store=name,
-        )
+        state = self._types.state if summary is None else summary.make_serde()
+        convert_results = None if summary is None else summary.convert_to_results
+
+        def make(task: TaskContext) -> Operator:
+            operator = TableAggregate(task, name, key, state, initial, add, subtract)
+            return convert_forwarded(operator, convert_results)
+
+        table = add_stored_table(self, operation, make, value, store=name)
         table._node.row_serdes = key, value  # lets a task leave out a single change that fails
         make_stored_view = table.view
         table.view = lambda task: task.left_out.rows.wrap_view(task.plan.get_node(name), make_stored_view(task))

@@ -7,9 +7,20 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from decimal import Decimal
+from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from redbroker.streams.declare.flow import Flow, K, New, Result, V
+from redbroker.streams.declare.summaries import (
+    RANKING_KEY,
+    Divisible,
+    Summable,
+    declare_extreme,
+    declare_mean,
+    declare_sum,
+    declare_top,
+)
 from redbroker.streams.declare.table import Table
 from redbroker.streams.plan.joined_windows import compute_joined_retention_ms
 from redbroker.streams.plan.nodes import Delay, StoreFormat, build_topology_error
@@ -19,6 +30,7 @@ from redbroker.streams.run.operators.aggregation import Aggregation
 from redbroker.streams.run.operators.key_windows import KeyWindowView
 from redbroker.streams.run.operators.sessions import Sessions
 from redbroker.streams.run.operators.sliding import Sliding
+from redbroker.streams.run.operators.summaries import Summary, convert_forwarded
 from redbroker.streams.run.operators.time_windows import FinalTimeWindows, TimeWindowUpdates
 from redbroker.streams.run.operators.window_tombstones import WindowTombstones
 from redbroker.streams.state.stores.window_store import WindowView
@@ -40,7 +52,7 @@ To = TypeVar("To", bound=Flow[Any, Any])
 class Windowed(Flow[K, V], Generic[To, K, V]):
     """Records grouped by key and window, as `windowed_by` returns them. The keys of its results are `WindowedKey`s.
 
-    `count`, `reduce` and `aggregate` return a table that changes with each record; after `final`, a stream.
+    Aggregates such as `count` and `sum` return a table that changes with each record; after `final`, a stream.
     """
 
     def __init__(
@@ -62,7 +74,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
     def final(self) -> Windowed[Stream[Any, Any], K, V]:
         """Ask for only one result per key and window, when the window closes.
 
-        The `count`, `reduce` or `aggregate` that follows then returns a stream instead of a table.
+        The aggregate that follows, such as `count`, then returns a stream instead of a table.
 
         In Kafka Streams, this is `emitStrategy(onWindowClose())`, or `suppress(untilWindowCloses(…))`. Raises a
         KafkaError with STREAMS_INVALID_TOPOLOGY if `windowed_by` has got a `retention`, because final results are not
@@ -95,6 +107,222 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             merge=lambda key, count, other_count: count + other_count,
             store=store,
         )
+
+    @overload
+    def sum(self: Windowed[Table, K, New | None], *, store: str | None = None) -> Table[WindowedKey[K], New]: ...
+    @overload
+    def sum(
+        self: Windowed[Table, K, V], function: Callable[[V], Summable[New] | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], New]: ...
+    @overload
+    def sum(
+        self: Windowed[Table, K, V], function: Callable[[K, V], Summable[New] | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], New]: ...
+    @overload
+    def sum(self: Windowed[Stream, K, New | None], *, store: str | None = None) -> Stream[WindowedKey[K], New]: ...
+    @overload
+    def sum(
+        self: Windowed[Stream, K, V], function: Callable[[V], Summable[New] | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], New]: ...
+    @overload
+    def sum(
+        self: Windowed[Stream, K, V], function: Callable[[K, V], Summable[New] | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], New]: ...
+    def sum(self, function: Callable[..., Any] | None = None, *, store: str | None = None) -> Flow[Any, Any]:
+        """Compute the sum of the numbers of each key and window.
+
+        Return a table, or a stream after `final`.
+
+        function   `function(value)` or `function(key, value)` returns the number. Default: the value itself
+        store      the name of the state, for `app.query`
+
+        None and NaN are left out, like NULL in SQL. A window that has nothing else has no result.
+        Ints stay ints, and Decimals stay exact. Floats are added without rounding errors, as by `math.fsum`.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
+
+        orders.group_by_key().windowed_by(tumbling("1h")).sum(lambda order: order["cents"], store="spend")
+        """
+        return self._summarize(declare_sum(self, function), store)
+
+    @overload
+    def mean(self: Windowed[Table, K, float | None], *, store: str | None = None) -> Table[WindowedKey[K], float]: ...
+    @overload
+    def mean(
+        self: Windowed[Table, K, Decimal | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], Decimal]: ...
+    @overload
+    def mean(
+        self: Windowed[Table, K, V], function: Callable[[V], Divisible[New] | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], New]: ...
+    @overload
+    def mean(
+        self: Windowed[Table, K, V], function: Callable[[K, V], Divisible[New] | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], New]: ...
+    @overload
+    def mean(self: Windowed[Stream, K, float | None], *, store: str | None = None) -> Stream[WindowedKey[K], float]: ...
+    @overload
+    def mean(
+        self: Windowed[Stream, K, Decimal | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], Decimal]: ...
+    @overload
+    def mean(
+        self: Windowed[Stream, K, V], function: Callable[[V], Divisible[New] | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], New]: ...
+    @overload
+    def mean(
+        self: Windowed[Stream, K, V], function: Callable[[K, V], Divisible[New] | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], New]: ...
+    def mean(self, function: Callable[..., Any] | None = None, *, store: str | None = None) -> Flow[Any, Any]:
+        """Compute the average of the numbers of each key and window.
+
+        Return a table, or a stream after `final`.
+
+        function   `function(value)` or `function(key, value)` returns the number. Default: the value itself
+        store      the name of the state, for `app.query`
+
+        None and NaN are left out, like NULL in SQL. A window that has nothing else has no result.
+        The result is a float, or a Decimal for Decimals.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
+
+        orders.group_by_key().windowed_by(tumbling("1h")).mean(lambda order: order["cents"])
+        """
+        return self._summarize(declare_mean(self, function), store)
+
+    @overload
+    def min(self: Windowed[Table, K, New | None], *, store: str | None = None) -> Table[WindowedKey[K], New]: ...
+    @overload
+    def min(
+        self: Windowed[Table, K, V], function: Callable[[V], New | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], New]: ...
+    @overload
+    def min(
+        self: Windowed[Table, K, V], function: Callable[[K, V], New | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], New]: ...
+    @overload
+    def min(self: Windowed[Stream, K, New | None], *, store: str | None = None) -> Stream[WindowedKey[K], New]: ...
+    @overload
+    def min(
+        self: Windowed[Stream, K, V], function: Callable[[V], New | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], New]: ...
+    @overload
+    def min(
+        self: Windowed[Stream, K, V], function: Callable[[K, V], New | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], New]: ...
+    def min(self, function: Callable[..., Any] | None = None, *, store: str | None = None) -> Flow[Any, Any]:
+        """Compute the smallest number, string or datetime of each key and window.
+
+        Return a table, or a stream after `final`.
+
+        function   `function(value)` or `function(key, value)` returns what is compared. Default: the value itself
+        store      the name of the state, for `app.query`
+
+        None and NaN are left out, like NULL in SQL. A window that has nothing else has no result.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
+
+        orders.group_by_key().windowed_by(tumbling("1h")).min(lambda order: order["cents"])
+        """
+        return self._summarize(declare_extreme(self, min, function), store)
+
+    @overload
+    def max(self: Windowed[Table, K, New | None], *, store: str | None = None) -> Table[WindowedKey[K], New]: ...
+    @overload
+    def max(
+        self: Windowed[Table, K, V], function: Callable[[V], New | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], New]: ...
+    @overload
+    def max(
+        self: Windowed[Table, K, V], function: Callable[[K, V], New | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], New]: ...
+    @overload
+    def max(self: Windowed[Stream, K, New | None], *, store: str | None = None) -> Stream[WindowedKey[K], New]: ...
+    @overload
+    def max(
+        self: Windowed[Stream, K, V], function: Callable[[V], New | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], New]: ...
+    @overload
+    def max(
+        self: Windowed[Stream, K, V], function: Callable[[K, V], New | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], New]: ...
+    def max(self, function: Callable[..., Any] | None = None, *, store: str | None = None) -> Flow[Any, Any]:
+        """Compute the largest number, string or datetime of each key and window.
+
+        Return a table, or a stream after `final`.
+
+        function   `function(value)` or `function(key, value)` returns what is compared. Default: the value itself
+        store      the name of the state, for `app.query`
+
+        None and NaN are left out, like NULL in SQL. A window that has nothing else has no result.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
+
+        orders.group_by_key().windowed_by(tumbling("1h")).max(lambda order: order["cents"])
+        """
+        return self._summarize(declare_extreme(self, max, function), store)
+
+    @overload
+    def top(
+        self: Windowed[Table, K, V],
+        n: int,
+        function: Callable[[V], object] | None = None,
+        *,
+        distinct: Callable[[V], object] | Callable[[K, V], object] | None = None,
+        store: str | None = None,
+    ) -> Table[WindowedKey[K], list[V]]: ...
+    @overload
+    def top(
+        self: Windowed[Table, K, V],
+        n: int,
+        function: Callable[[K, V], object],
+        *,
+        distinct: Callable[[V], object] | Callable[[K, V], object] | None = None,
+        store: str | None = None,
+    ) -> Table[WindowedKey[K], list[V]]: ...
+    @overload
+    def top(
+        self: Windowed[Stream, K, V],
+        n: int,
+        function: Callable[[V], object] | None = None,
+        *,
+        distinct: Callable[[V], object] | Callable[[K, V], object] | None = None,
+        store: str | None = None,
+    ) -> Stream[WindowedKey[K], list[V]]: ...
+    @overload
+    def top(
+        self: Windowed[Stream, K, V],
+        n: int,
+        function: Callable[[K, V], object],
+        *,
+        distinct: Callable[[V], object] | Callable[[K, V], object] | None = None,
+        store: str | None = None,
+    ) -> Stream[WindowedKey[K], list[V]]: ...
+    def top(
+        self,
+        n: int,
+        function: Callable[..., Any] | None = None,
+        *,
+        distinct: Callable[..., Any] | None = None,
+        store: str | None = None,
+    ) -> Flow[Any, Any]:
+        """Compute a list of the `n` highest values of each key and window.
+
+        Return a table, or a stream after `final`.
+
+        function   `function(value)` or `function(key, value)` returns what is compared. Default: the value itself
+        distinct   a function like `function`. Of the values for which it returns the same, only the highest counts
+        store      the name of the state, for `app.query`
+
+        None and NaN are left out, like NULL in SQL. A window that has nothing else has no result.
+        The list has whole values, the highest first. Values with the same number are in ascending order, field by field.
+
+        Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
+        It also raises that error for the changes of a table without `distinct`, which would list a row twice.
+
+        orders.group_by_key().windowed_by(tumbling("1h")).top(3, lambda order: order["cents"])
+        """
+        return self._summarize(declare_top(self, n, function, distinct), store)
 
     @overload
     def reduce(
@@ -203,6 +431,28 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         takes_none = declares_none(update, extra_arguments=1)
         return self._aggregate("aggregate", initial, update_with_key, merge_with_key, store, takes_none=takes_none)
 
+    def _summarize(self, summary: Summary, store: str | None) -> Flow[Any, Any]:
+        """Add `sum`, `mean`, `min`, `max` or `top` to the topology, and return its results."""
+        return self._aggregate(summary.name, summary.initial, summary.update, summary.merge, store, summary=summary)
+
+    def _group_for_ranking(self, results: Any, name: str | None) -> Windowed[Any, Any, Any]:
+        """Add operations that bring the results of each window into one group, as (key, result): `Flow._regroup`.
+
+        The timestamp of a result is within its tumbling window, so the same windows collect the results again.
+        """
+        stream = results if self._is_final else results.to_stream()
+        pairs = stream.map(lambda window, result: (window.key, result))
+        grouped = pairs.group_by(lambda pair: RANKING_KEY, name=name)
+        windows = replace(self._windows, grace_ms=0) if self._is_final else self._windows  # final ones have waited
+        return Windowed(
+            grouped,
+            windows,
+            late_topic=None,
+            retention_ms=self._retention_ms,
+            idle_ms=self._idle_ms,
+            is_final=self._is_final,
+        )
+
     def _aggregate(
         self,
         operation: str,
@@ -212,6 +462,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         store: str | None,
         *,
         takes_none: bool | None = False,
+        summary: Summary | None = None,
     ) -> Flow[Any, Any]:
         """Add a windowed aggregate to the topology, whose functions all take the key.
 
@@ -221,7 +472,11 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         key = self._key
         name = store or self._app.topology.new_name(operation)
         value = self._types.value
-        state = self._types.state
+        state: Serde = self._types.state
+        convert_results = None
+        if summary is not None:
+            state = summary.make_serde(keeps_nothing=not isinstance(windows, TimeWindows))
+            convert_results = summary.convert_to_window_results
         aggregation = Aggregation(
             store=name,
             key=key,
@@ -233,14 +488,15 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             is_final=self._is_final,
             retention_ms=self._retention_ms or 0,
             late_topic=self._late_topic,
-            tombstones=WindowTombstones(name, update, takes_none=takes_none),
-            uses_value=operation != "count",
+            tombstones=WindowTombstones(name, update, takes_none=takes_none, warns=summary is None),
+            uses_value=operation in ("reduce", "aggregate"),
         )
 
         def make(task: TaskContext) -> Operator:
             joined_ms = compute_joined_retention_ms(task.plan.get_node(name), task.plan.nodes)
             retention_ms = max(aggregation.retention_ms, joined_ms)
-            return _make_operator(task, replace(aggregation, retention_ms=retention_ms), windows)
+            operator = _make_operator(task, replace(aggregation, retention_ms=retention_ms), windows)
+            return convert_forwarded(operator, convert_results)
 
         node = self._add_node(
             operation,
@@ -259,9 +515,17 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             "retention": aggregation.retention_ms,
         }
         windowed_key = make_windowed_serde(key)
+        results: Flow[Any, Any]
         if self._is_final:
-            return Table.stream_type(self._app, node, windowed_key, value)
-        return Table(self._app, node, windowed_key, value, lambda task: _make_view(task, name, key, value, windows))
+            results = Table.stream_type(self._app, node, windowed_key, value)
+        else:
+            results = Table(
+                self._app, node, windowed_key, value, lambda task: _make_view(task, name, key, value, windows)
+            )
+        is_tumbling = isinstance(windows, TimeWindows) and windows.advance_ms == windows.size_ms
+        if is_tumbling and (self._is_final or operation in ("count", "max")):
+            results._regroup = partial(self._group_for_ranking, results)
+        return results
 
 
 def _make_operator(task: TaskContext, aggregation: Aggregation, windows: Windows) -> Operator:

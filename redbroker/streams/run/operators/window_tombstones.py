@@ -30,10 +30,14 @@ REFUSED = object()
 class WindowTombstones:
     """The rule of one windowed operation, which all its tasks share. It logs each of its warnings once.
 
-    `takes_none` is whether the annotation of the value includes None. It is None if there is no annotation.
+    `takes_none` is whether the annotation of the value includes None. It is None if there is no annotation. `warns` is
+    False for operations such as `sum`, which promise to leave out None.
     """
 
-    def __init__(self, operation: str, update: Callable[[Any, Any, Any], Any], *, takes_none: bool | None) -> None:
+    def __init__(
+        self, operation: str, update: Callable[[Any, Any, Any], Any], *, takes_none: bool | None, warns: bool = True
+    ) -> None:
+        self._warns = warns
         self._operation = operation
         self._update = update
         self._takes_none = takes_none
@@ -66,6 +70,6 @@ class WindowTombstones:
         return next_aggregate
 
     def _warn_once(self, advice: Advice) -> None:
-        if advice not in self._logged_warnings:
+        if self._warns and advice not in self._logged_warnings:
             self._logged_warnings.add(advice)
             advice.about(operation=self._operation).log()
