@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from redbroker.streams.state.records import Records
 
@@ -13,9 +13,12 @@ class Operator:
 
     next                the methods of the next operators that receive the results
     has_delayed_input   records can still come that are older than the stream time at the current one (`delays.py`)
+    floor_ms            a record with an earlier stream time finds the windows closed that are closed at this one. It
+                        is -1 unless the grace or the delay of the operator has grown (`tasks/graces.py`)
     """
 
     has_delayed_input = False
+    floor_ms = -1
 
     def __init__(self) -> None:
         self.next: list[Callable[[Records], Awaitable[None]]] = []
@@ -55,6 +58,16 @@ class Operator:
     async def advance_by_clock(self) -> bool:
         """Do the work that is due at the task's `clock_ms`. Return True if some of it may be left."""
         return False
+
+    async def keep_closed(self, floor_ms: int, raised_ms: int) -> None:
+        """Set the floor, before the first record. `raised_ms` is how much longer the grace is than at the last commit."""
+        self.floor_ms = floor_ms
+
+    def apply_floor(self, now_ms: Sequence[int]) -> Sequence[int]:
+        """Return the stream times that decide which windows are closed for records with the stream times `now_ms`."""
+        if self.floor_ms < 0 or min(now_ms, default=self.floor_ms) >= self.floor_ms:
+            return now_ms
+        return [max(stream_ms, self.floor_ms) for stream_ms in now_ms]
 
     async def forward(self, records: Records) -> None:
         """Pass records to each of the next operators. An empty batch is not passed on."""

@@ -62,6 +62,11 @@ class DelayedLookup(TableLookup):
         self._key, self._value = serdes
         self._grace_ms = grace_ms
 
+    async def keep_closed(self, floor_ms: int, raised_ms: int) -> None:
+        """Set the floor, and let the stored records wait for the present grace."""
+        await super().keep_closed(floor_ms, raised_ms)
+        self._timers.postpone_to(lambda field: TIME.unpack_from(field)[0] + self._grace_ms)
+
     async def process(self, records: Records) -> None:
         """Store records that must wait, and join all that have waited long enough.
 
@@ -72,7 +77,7 @@ class DelayedLookup(TableLookup):
         # All columns but the last one, `old`, which only the changes of tables have.
         for row in zip(*records[:-1], strict=True):
             key, value, time_ms, headers, now_ms = row
-            if key is None or value is None or time_ms + self._grace_ms < now_ms:
+            if key is None or value is None or time_ms + self._grace_ms < max(now_ms, self.floor_ms):
                 ready.append(row)
                 continue
             self._store_waiting(key, value, time_ms, headers)

@@ -104,10 +104,12 @@ class KeyWindows(Operator):
         results: list[Row] = []
         are_late = []
         change_count = 0
+        floor_ms = self.floor_ms
         for field, key, value, time_ms, headers, now_ms in zip(
             fields, records.keys, records.values, records.times_ms, records.headers, records.now_ms, strict=True
         ):
-            changes, is_late = self.add(windows_by_field[field], key, value, time_ms, now_ms)
+            closing_ms = now_ms if now_ms > floor_ms else floor_ms  # `max`, without a call
+            changes, is_late = self.add(windows_by_field[field], key, value, time_ms, closing_ms)
             are_late.append(is_late)
             change_count += len(changes)
             if change_count > CHANGES_MAX:

@@ -58,6 +58,11 @@ class TimeWindowAggregate(Operator):
         """The stream time at which the first window is due."""
         return self._store.next_due_ms
 
+    async def keep_closed(self, floor_ms: int, raised_ms: int) -> None:
+        """Set the floor, and let the stored windows wait for the present grace."""
+        await super().keep_closed(floor_ms, raised_ms)
+        self._store.postpone_to(self._compute_due_ms)
+
     async def process(self, records: Records) -> None:
         """Add each record to its open windows, and report it as late if one of its windows has closed."""
         records = self._tombstones.skip_incomplete(records, self._counts)
@@ -77,10 +82,11 @@ class TimeWindowAggregate(Operator):
 
     def _find_on_time(self, records: Records, starts: Sequence[int], indexes: Sequence[int]) -> list[bool]:
         """Return for each i whether the window `starts[i]` is still open at the record `indexes[i]`."""
-        [last_closed_start] = self.windows.closed([max(records.now_ms)])
+        now_ms = self.apply_floor(records.now_ms)
+        [last_closed_start] = self.windows.closed([max(now_ms)])
         if min(starts, default=math.inf) > last_closed_start:  # usually, all are still open after the whole batch
             return [True] * len(starts)
-        last_closed_starts = self.windows.closed(records.now_ms)
+        last_closed_starts = self.windows.closed(now_ms)
         return [start > last_closed_starts[index] for start, index in zip(starts, indexes, strict=True)]
 
     async def _aggregate(self, records: Records, starts: Sequence[int], indexes: Sequence[int]) -> None:
@@ -121,9 +127,13 @@ class TimeWindowAggregate(Operator):
         return opened
 
     def _schedule_window(self, start: int) -> None:
-        """Set when a window is due: when it closes, or later if queries need it."""
+        """Set the timer of a window."""
+        self._store.set_due_time(start, self._compute_due_ms(start))
+
+    def _compute_due_ms(self, start: int) -> int:
+        """Return when a window is due: when it closes, or later if queries need it."""
         close_ms = self.windows.end_ms(start) + self.windows.grace_ms
-        self._store.set_due_time(start, max(close_ms, start + self._retention_ms))
+        return max(close_ms, start + self._retention_ms)
 
 
 class TimeWindowUpdates(TimeWindowAggregate):

@@ -26,6 +26,8 @@ class WindowCopy(TableSource):
         self._timers = task.state.get_timers(store)
         self._kept_ms = kept_ms
         self._latest_change_ms = -1
+        # The grace of the windows may have been shorter when a row was stored.
+        self._timers.postpone_to(lambda field: key.decode(field).end_ms + kept_ms)
 
     @property
     def next_due_ms(self) -> float:

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import heapq
 import math
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
@@ -30,7 +31,18 @@ class Timers:
     All timers up to the horizon are in memory. `is_new` says that the sorted set does not exist in Redis.
     """
 
-    __slots__ = ("_changed", "_heap", "_horizon", "_key", "_read_count", "_reads", "_sent", "_times", "_undo")
+    __slots__ = (
+        "_changed",
+        "_compute_due_ms",
+        "_heap",
+        "_horizon",
+        "_key",
+        "_read_count",
+        "_reads",
+        "_sent",
+        "_times",
+        "_undo",
+    )
 
     def __init__(self, reads: StateReads, key: bytes, *, is_new: bool = False) -> None:
         self._reads = reads
@@ -42,6 +54,14 @@ class Timers:
         self._undo: dict[bytes, Any] = {}
         self._changed: set[bytes] = set()
         self._sent: set[bytes] = set()
+        self._compute_due_ms: Callable[[bytes], int] | None = None
+
+    def postpone_to(self, compute_due_ms: Callable[[bytes], int]) -> None:
+        """Let no timer be due before the time that this function returns for its member.
+
+        That is for timers which a version of the app with a shorter grace has set. Each is moved when it comes.
+        """
+        self._compute_due_ms = compute_due_ms
 
     def put(self, member: bytes, time_ms: int | None) -> None:
         """Set the time of a member, or delete it with None."""
@@ -78,6 +98,21 @@ class Timers:
 
     async def pop_due(self, now_ms: int, max_count: int) -> list[tuple[int, bytes]]:
         """Remove and return up to `max_count` timers that are due at `now_ms`, as (time, member), earliest first.
+
+        Timers that come too early are moved instead: see `postpone_to`.
+        """
+        while True:  # each round but the last moves a timer to its right time
+            timers = await self._pop_stored(now_ms, max_count)
+            if self._compute_due_ms is None:
+                return timers
+            right_timers = [(max(time_ms, self._compute_due_ms(member)), member) for time_ms, member in timers]
+            if right_timers == timers:
+                return timers
+            for time_ms, member in right_timers:  # all go back, so that they come in the order of their new times
+                self.put(member, time_ms)
+
+    async def _pop_stored(self, now_ms: int, max_count: int) -> list[tuple[int, bytes]]:
+        """Remove and return up to `max_count` timers whose stored time is not after `now_ms`, earliest first.
 
         Reads more timers from Redis if the horizon, up to which all are in memory, is not after `now_ms`.
         """

@@ -154,6 +154,10 @@ class WindowStore:
         """Set the stream time at which `pop_due_start` returns a window. Call it whenever the window changes."""
         self._timers.put(b"%d" % start_ms, due_ms)
 
+    def postpone_to(self, compute_due_ms: Callable[[int], int]) -> None:
+        """Let no window be due before the time that this function returns for its start."""
+        self._timers.postpone_to(lambda member: compute_due_ms(int(member)))
+
     @property
     def next_due_ms(self) -> float:
         """The stream time before which no window is due."""
