@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.base.resent_header import CORRECTED_HEADER, RESENT_HEADER
 from redbroker.base.types import format_record_position
 from redbroker.streams.state.marks import MARKS
+from redbroker.streams.state.silence import Silence
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
@@ -42,6 +43,7 @@ which decides whether it is late, then with the time of that earlier record.
 """
 INTERNAL_HEADERS = frozenset((STREAM_TIME_HEADER, RESENT_HEADER, CORRECTED_HEADER, *MARKS))
 IDLE_CAUSE = "the clock, because of idle="
+QUIET_CAUSE = "the other partitions, while this one got no records"
 
 
 class Held(NamedTuple):
@@ -97,6 +99,7 @@ class StreamTime:
                are read, but must wait behind a later one to keep the order of their sender. Nothing after it is due
     wanted_ms  the task has a record with this time, which waits for results that are held back upstream. The senders
                find it in the task's commit, and follow it
+    silence    how far the task may follow the other partitions, because its own is quiet
     causes     for messages: what has moved the stream time (here or upstream) to a time, by that time
     """
 
@@ -116,6 +119,7 @@ class StreamTime:
         self._seen_clock_ms = 0  # the clock when `seen_ms` was up to date
         self.fastest_upstream_ms = -1  # the largest stream time of a task upstream
         self._pending_limit: Limit | None = None
+        self.silence = Silence(int(fields["lag"]) if "lag" in fields else None)
         self.causes = read_cause(fields.get("cause"))
         self._last_batch: tuple[Sequence[int], Sequence[ConsumerRecord]] = (), ()
 
@@ -176,12 +180,21 @@ class StreamTime:
             return now_ms
         return int(min(self.limit_ms, self.held_ms))
 
-    # --- idle inputs ---------------------------------------------------------------------------------------------
+    # --- quiet inputs --------------------------------------------------------------------------------------------
 
     def note_arrival(self, clock_ms: int) -> None:
         """Note that records have arrived at this time of the clock. The wait for idle inputs begins again."""
         self._arrival_clock_ms = clock_ms
         self._seen_clock_ms = clock_ms
+
+    def follow_others(self, due_ms: float, next_record_ms: float) -> None:
+        """Move `seen_ms` to the time at which the next held result is due, if `silence` allows that.
+
+        It goes no further, so that as few records as possible are late if the producer was only stalled.
+        """
+        if self.seen_ms < due_ms <= min(self.silence.follow_ms, next_record_ms):
+            self.seen_ms = int(due_ms)
+            self.causes = {self.seen_ms: QUIET_CAUSE}
 
     def note_followed(self, moved_ms: int, clock_ms: int) -> None:
         """Note that `seen_ms` has followed other tasks by `moved_ms`, so that `follow_clock` does not add that again.

@@ -39,6 +39,7 @@ class UndeliveredCommit(NamedTuple):
 
     entry_count: int
     time_ms: int
+    sent_ms: Mapping[str, int]
     number: int
 
 
@@ -117,6 +118,7 @@ class Commits:
         sink_delays: Mapping[str, int],
         next_due_ms: float,
         result_due_ms: Mapping[str, float],
+        sent_ms: Mapping[str, int],
     ) -> int:
         """Begin a commit of everything that was accepted, as soon as the one before has ended.
 
@@ -128,6 +130,7 @@ class Commits:
         sink_delays     how far the records for each internal topic can be behind the stream time
         next_due_ms     the stream time at which the operators have work again
         result_due_ms   by internal topic: the stream time at which the next result for it is due
+        sent_ms         by internal topic: the time before which it has all records, once this commit is delivered
         """
         await self.wait_until_stored()
         await self._delivery.catch_up()
@@ -150,7 +153,7 @@ class Commits:
         self._entry_count += len(outputs.entries)
         # If work is left, later commits have more results of the same records. Readers must wait for these, too.
         if next_due_ms > -math.inf:
-            self._undelivered.append(UndeliveredCommit(self._entry_count, time.now_ms, self.number + 1))
+            self._undelivered.append(UndeliveredCommit(self._entry_count, time.now_ms, sent_ms, self.number + 1))
         # Find the newest commit whose outputs are all in their topics.
         last_delivered = None
         while self._undelivered and self._undelivered[0].entry_count <= delivered:
@@ -158,8 +161,8 @@ class Commits:
         if last_delivered is not None and last_delivered.time_ms >= 0 and sink_delays:
             # The tasks that read the internal topics find here how far this one is.
             fields += "delivered", last_delivered.number
-            for topic, delay_ms in sink_delays.items():
-                fields += f"sent {topic}", last_delivered.time_ms - delay_ms
+            for topic, time_ms in last_delivered.sent_ms.items():
+                fields += f"sent {topic}", time_ms
         changes.add("HSET", self._keys.task, fields, step=2)
         self._running = asyncio.create_task(self._commit(changes, outputs.entries, delivered, positions))
         return changes.nbytes
@@ -205,6 +208,8 @@ def _build_progress_fields(
     fields: list[Any] = ["time", time.now_ms, "seen", time.seen_ms]
     if cause := time.describe_cause(time.seen_ms):
         fields += "cause", f"{time.seen_ms} {cause}"
+    if time.silence.lag_ms is not None:
+        fields += "lag", time.silence.lag_ms
     if next_due_ms is not None:
         fields += "due", int(next_due_ms) if math.isfinite(next_due_ms) else -1  # -1: no due time
     for topic, (offset, epoch) in positions.items():

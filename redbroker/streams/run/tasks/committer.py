@@ -41,6 +41,11 @@ class Committer:
         """Begin a commit of everything that was accepted. It waits for the commit before, but not for this one."""
         context = self._context
         sink_delays = self._pipeline.sink_delays
+        held_results = self._pipeline.held_results
+        sent_ms = {
+            topic: held_results.compute_sent_ms(topic, context.time.now_ms, delay_ms)
+            for topic, delay_ms in sink_delays.items()
+        }
         commit_bytes = await self.commits.store(
             positions=self._buffer.get_positions(),
             orders=self._buffer.encode_orders(),
@@ -48,7 +53,8 @@ class Committer:
             outputs=context.outputs,
             sink_delays=sink_delays,
             next_due_ms=self._pipeline.next_due_ms,
-            result_due_ms=self._pipeline.held_results.compute_due_ms(),
+            result_due_ms=held_results.compute_due_ms(),
+            sent_ms=sent_ms,
         )
         # Count these outputs toward the limit on how far this task may run ahead of the other senders.
         longest_delay_ms = max(sink_delays.values(), default=0)

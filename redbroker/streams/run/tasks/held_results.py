@@ -1,4 +1,4 @@
-"""When a task sends the next result that it holds back for an internal topic. The readers wait for it: senders.py."""
+"""When a task sends the next result that it holds back. The readers of an internal topic wait for it: senders.py."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.streams.plan.timing import has_timers
 from redbroker.streams.run.operators.sink import Sink
+from redbroker.streams.run.operators.time_windows import FinalTimeWindows
 
 if TYPE_CHECKING:
     from redbroker.streams.plan.nodes import Node
@@ -15,20 +16,48 @@ if TYPE_CHECKING:
 
 
 class HeldResults:
-    """The operators of one task that send results to internal topics when the stream time reaches some value."""
+    """The operators of one task that send results when the stream time reaches some value."""
 
     def __init__(self, operators: Mapping[Node, Operator], delays: Mapping[Operator, int]) -> None:
         """`operators` has parents before their children. `delays` says how far each is behind the stream time."""
         self._delays = delays
+        self._holders: list[Operator] = []
         self._holders_by_topic: dict[str, set[Operator]] = {}
+        self._windows_by_topic: dict[str, list[FinalTimeWindows]] = {}  # if these alone feed the windows behind it
         holders_by_node: dict[Node, set[Operator]] = {}  # the node's own operator, and those before it
         for node, operator in operators.items():
             holders = {holder for parent in node.parents for holder in holders_by_node[parent]}
             if (node.delay is not None and node.stores) or has_timers(node):
                 holders.add(operator)
+                self._holders.append(operator)
             holders_by_node[node] = holders
             if isinstance(operator, Sink) and operator.internal and (holders or delays[operator]):
                 self._holders_by_topic[operator.topic] = holders
+                origins = [operators[origin] for origin in _list_origins(node)]
+                windows = [origin for origin in origins if isinstance(origin, FinalTimeWindows)]
+                if node.feeds_windows and windows == origins:
+                    self._windows_by_topic[operator.topic] = windows
+
+    @property
+    def next_result_ms(self) -> float:
+        """The stream time before which no result is due, wherever it goes."""
+        return min((holder.next_result_ms + self._delays[holder] for holder in self._holders), default=math.inf)
+
+    def compute_sent_ms(self, topic: str, now_ms: int, delay_ms: int) -> int:
+        """Return the time before which an internal topic has all its records, when the task is at `now_ms`.
+
+        That is `delay_ms` earlier, the longest delay of its records. But final windows can only send results from the
+        start of the oldest open one. So a day of hourly results is complete as soon as its last hour is.
+        """
+        starts_ms = []
+        for operator in self._windows_by_topic.get(topic, ()):
+            # A window that is due stays open until its last result is sent, which can take several commits.
+            watermark_ms = int(min(now_ms - self._delays[operator], operator.next_due_ms - 1))
+            starts, _ = operator.windows.starts([max(0, watermark_ms - operator.windows.grace_ms)])
+            starts_ms.append(starts[0])
+        if not starts_ms:
+            return now_ms - delay_ms
+        return max(now_ms - delay_ms, min(starts_ms))
 
     def compute_due_ms(self) -> dict[str, float]:
         """Return the stream time before which no result is due, for each internal topic that gets delayed results."""
@@ -36,3 +65,14 @@ class HeldResults:
             topic: min((holder.next_result_ms + self._delays[holder] for holder in holders), default=math.inf)
             for topic, holders in self._holders_by_topic.items()
         }
+
+
+def _list_origins(node: Node) -> list[Node]:
+    """Return the nearest sources and operations with a store whose results reach a node."""
+    origins = []
+    for parent in node.causing_parents:
+        if parent.stores or not parent.parents:
+            origins.append(parent)
+        else:
+            origins += _list_origins(parent)
+    return origins

@@ -23,6 +23,7 @@ from redbroker.streams.run.functions import treat_cancel_as_failure
 from redbroker.streams.run.tasks.dead_letters import add_origin_marks
 from redbroker.streams.run.tasks.decoding import decode_batch, load_schemas
 from redbroker.streams.run.tasks.inputs import Input, Interleaved, Run
+from redbroker.streams.run.tasks.pipeline import STEP_RESULTS_MAX
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
@@ -38,6 +39,8 @@ if TYPE_CHECKING:
 
 CHUNKS_IF_TOO_MANY = 8
 """Into so many chunks a batch is divided if it has too many results."""
+QUIET_STEPS_MAX = 100
+"""Due times that a quiet partition passes between two commits."""
 
 
 class Spans(Protocol):
@@ -269,11 +272,14 @@ class Processor:
         """
         self.apply_upstream_limits()
         time = self._context.time
-        follows_others = self._has_awaited_topic or time.fastest_upstream_ms > time.seen_ms
+        is_quiet = time.silence.follow_ms > time.seen_ms
+        follows_others = is_quiet or self._has_awaited_topic or time.fastest_upstream_ms > time.seen_ms
         next_record_ms = self._context.inputs.next_ms if follows_others else math.inf
         if taken_ms is not None and taken_ms >= 0:  # before the first record, the stream time is -1
             next_record_ms = min(next_record_ms, taken_ms)
         seen_before_ms = time.seen_ms
+        if is_quiet:
+            time.follow_others(self._pipeline.held_results.next_result_ms, next_record_ms)
         now_ms = time.advance(next_record_ms)
         if time.seen_ms > seen_before_ms:
             time.note_followed(time.seen_ms - seen_before_ms, self._clock())
@@ -292,7 +298,7 @@ class Processor:
             self._begin_batch(can_divide=False)
             try:
                 with treat_cancel_as_failure():
-                    has_more = await self._pipeline.advance(self._advance_to_due_time(taken_ms))
+                    has_more = await self._advance_chunk(taken_ms)
             except StateError:
                 raise
             except Exception:
@@ -302,6 +308,21 @@ class Processor:
                 has_more = await self._advance_without_failed(taken_ms)
             self._accept()
             await self._committer.begin_commit()
+
+    async def _advance_chunk(self, taken_ms: int | None) -> bool:
+        """Do as much of what is due as belongs into one commit. Return whether more may be due.
+
+        A quiet partition follows the others from one due time to the next, and does not need a commit for each.
+        """
+        time = self._context.time
+        for _ in range(QUIET_STEPS_MAX):
+            if await self._pipeline.advance(self._advance_to_due_time(taken_ms)):
+                return True
+            if time.silence.follow_ms <= time.seen_ms or self._context.batch.result_count >= STEP_RESULTS_MAX:
+                break
+            if not time.seen_ms < self._pipeline.held_results.next_result_ms <= time.silence.follow_ms:
+                break
+        return False
 
     def _advance_to_due_time(self, taken_ms: int | None) -> int:
         """Move the stream time, and return up to when work is due: at least up to the record that was taken."""

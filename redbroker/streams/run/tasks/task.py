@@ -96,6 +96,9 @@ class Task:
         self._cached_store_count = 0  # its stores that have a share of the cache
         self._is_open = False
         self._has_lost_commits = False
+        # The topics whose records end the silence of the partition, and how often such records have arrived.
+        self.timing_topics = [source.topic for source in subtopology.sources if not source.internal]
+        self.arrival_count = 0
 
     def __repr__(self) -> str:
         name = f"{self.subtopology.name}:{self.partition} of {self._application_id}"
@@ -121,6 +124,11 @@ class Task:
     def holds_results(self) -> bool:
         """Whether it holds back results for an internal topic, so that it may have to follow the time of others."""
         return any(due_ms < math.inf for due_ms in self._pipeline.held_results.compute_due_ms().values())
+
+    @property
+    def next_result_ms(self) -> float:
+        """The stream time before which none of the results that it holds back is due; infinite if it has none."""
+        return self._pipeline.held_results.next_result_ms
 
     @property
     def inputs(self) -> Inputs:
@@ -299,6 +307,9 @@ class Task:
         if records:
             self._buffer.add(topic, records)
         self.time.note_arrival(self._clock.now_ms())
+        if topic in self.timing_topics:
+            self.arrival_count += 1
+            self.time.silence.interrupt()
         self.wake()
         return self._buffer.has_room(self.inputs.by_topic[topic])
 

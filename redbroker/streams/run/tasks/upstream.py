@@ -89,7 +89,7 @@ class Upstream:
             latest_ms_by_task = {}
             for task in tasks:
                 if (task.awaited_topics or task.holds_results) and not task.time.has_pending_limit:
-                    latest_ms_by_task[task] = max(task.inputs.latest_ms, task.time.seen_ms)
+                    latest_ms_by_task[task] = _get_latest_ms(task)
             tasks_far_ahead = [task for task in tasks if task.ahead.is_large]
             began_ms = self._clock()
             survey = await self._load_survey(list(latest_ms_by_task), tasks_far_ahead)
@@ -209,6 +209,15 @@ class Upstream:
             stored = dict(zip(fields, values, strict=True))
             snapshots.append(_decode_snapshot(stored, outbox_size, input_topics, output_topics))
         return snapshots
+
+
+def _get_latest_ms(task: Task) -> int:
+    """Return the latest time to which a task wants to go: for its records, or because its partition is quiet."""
+    latest_ms = max(task.inputs.latest_ms, task.time.seen_ms)
+    follow_ms = task.time.silence.follow_ms
+    if follow_ms > latest_ms and task.next_result_ms <= follow_ms:
+        return follow_ms
+    return latest_ms
 
 
 def _decode_snapshot(

@@ -1,0 +1,98 @@
+"""Tells a partition that is quiet from one whose producer is behind. No I/O: see `run/tasks/quiet_tasks.py`.
+
+    clock            0 s     1 s     2 s     3 s     4 s     5 s
+    the others       12:00   12:05   12:10   12:15   12:20   12:25
+    this partition   write   ·       ·       ·       ·       ·
+    may follow to                                    12:00   12:05
+
+The rule: a task may go to the time that the others had a while ago, if it has processed all its records, and none was
+written since. That while is `QUIET_MS`, plus twice the lag of its last write. So a producer that is behind, but keeps
+sending, sets the time of its partition itself.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import NamedTuple
+
+QUIET_MS = 4_000
+"""How long a partition without lag must be silent. The retries of a producer take less."""
+PATIENCE_MAX_MS = 3_600_000
+"""How long a partition with any lag must be silent at most."""
+RECENT_MS = 600_000
+"""A last record that is not older may have just come from a producer that is so far behind."""
+
+
+class Look(NamedTuple):
+    """What is known of one task at one moment.
+
+    others_ms   the largest stream time of the other tasks of its subtopology; -1 if it is unknown
+    own_ms      its own stream time
+    end         the sum of the end offsets of its topics, with open transactions. It was read after `others_ms`
+    is_done     whether it has processed all these records
+    """
+
+    clock_ms: int
+    others_ms: int
+    own_ms: int
+    end: int
+    is_done: bool
+
+
+class Silence:
+    """Follows for how long nothing was written to the partition of one task, and what the others did meanwhile.
+
+    lag_ms      how far its last write was behind the time that the others had before it; None if that is unknown
+    follow_ms   the stream time up to which the task may release what it holds; -1 if it must not follow
+    """
+
+    def __init__(self, lag_ms: int | None = None) -> None:
+        self.lag_ms = lag_ms
+        self.follow_ms = -1
+        self._last_look: Look | None = None
+        self._others_before_write_ms: int | None = None  # set until the task has processed that write
+        self._waiting: deque[Look] = deque()  # the looks of this silence at which the others had gone on
+
+    @property
+    def next_clock_ms(self) -> float:
+        """The time of the clock before which a look cannot raise `follow_ms`."""
+        if not self._waiting:
+            return -math.inf
+        patience_ms = min(QUIET_MS + 2 * (self.lag_ms or 0), PATIENCE_MAX_MS)
+        return self._waiting[0].clock_ms + patience_ms
+
+    def interrupt(self) -> None:
+        """Begin the wait again, because a record has arrived, or producers may have been unable to write."""
+        self.follow_ms = -1
+        self._waiting.clear()
+
+    def observe(self, look: Look) -> None:
+        """Take in the next look, and update `lag_ms` and `follow_ms`."""
+        last_look = self._last_look
+        self._last_look = look
+        if last_look is not None and look.end != last_look.end:
+            self._others_before_write_ms = last_look.others_ms
+            self.interrupt()
+        if not look.is_done:
+            self.interrupt()
+            return
+        self._measure_lag(look)
+        latest_ms = self._waiting[-1].others_ms if self._waiting else self.follow_ms
+        if look.others_ms > latest_ms:
+            self._waiting.append(look)
+        while self._waiting and self.next_clock_ms <= look.clock_ms:
+            self.follow_ms = self._waiting.popleft().others_ms
+
+    def _measure_lag(self, look: Look) -> None:
+        """Set `lag_ms` after a write, or if it is unknown. The task must have processed all its records."""
+        others_ms = self._others_before_write_ms
+        self._others_before_write_ms = None
+        if look.own_ms < 0 or (others_ms is None and self.lag_ms is not None):
+            return
+        if others_ms is not None and others_ms >= 0:
+            self.lag_ms = max(0, others_ms - look.own_ms)
+            return
+        # A backlog does not say in which order its partitions were written.
+        age_ms = look.clock_ms - look.own_ms
+        self.lag_ms = age_ms if 0 <= age_ms <= RECENT_MS else 0
