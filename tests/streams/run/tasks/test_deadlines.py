@@ -83,11 +83,13 @@ async def test_a_table_keeps_its_row_for_the_result_of_a_quiet_partition(app: Re
     counts = count_minutes(app).select_key(lambda count: "all")
     counts.join(app.table("prices", partitions=2), lambda count, price: [count, price]).to("totals")
     async with app.test() as t:
+        start_ms = t.clock.now_ms()
         for minute in range(10):
             await t.send("prices", minute, key="all")
             for key in [BUSY, BEHIND, BEHIND] if minute == 0 else [BUSY]:
                 await t.send("sales", 1, key=key)
-            await t.advance(60)
+            t.clock.advance(60)
+            await t.send("sales", None, key=BEHIND, timestamp_ms=start_ms)  # it is behind, so it keeps its window
         await t.send("sales", 1, key=BEHIND)
         assert (await t.sent("totals"))[-1] == b"[2,0]"
 
@@ -97,7 +99,7 @@ async def test_a_quiet_partition_follows_when_the_grace_behind_it_is_over(app: R
     counts.windowed_by(tumbling("1m", grace="5m")).final().reduce(add).to("totals")
     async with app.test() as t:
         start_ms = t.clock.now_ms() - 3_600_000
-        for key, minute in (BEHIND, 0), (BUSY, 0), (BUSY, 7), (BEHIND, 1), (BUSY, 20):
+        for key, minute in (BEHIND, 0), (BUSY, 0), (BUSY, 7), (BEHIND, 2), (BUSY, 20):
             await t.send("sales", 1, key=key, timestamp_ms=start_ms + minute * MINUTE_MS)
         assert await t.sent("totals") == [b"2", b"1", b"1"]
 
