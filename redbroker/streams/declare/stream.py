@@ -906,7 +906,7 @@ class Grouped(Flow[K, V]):
         ttl        delete keys that get no number for so long, in stream time
 
         None and NaN are left out, like NULL in SQL. A key that has nothing else has no result.
-        The list has whole values, the highest first. Values with the same number are in ascending order, field by field.
+        The list has whole values, the highest first. Ties are in ascending order of the values, field by field.
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
         It also raises that error for the changes of a table without `distinct`, which would list a row twice.

@@ -41,7 +41,7 @@ from redbroker.streams.run.operators.foreign_key import (
 )
 from redbroker.streams.run.operators.partial_copy import FetchingView, PartialCopy, PartialCopySink
 from redbroker.streams.run.operators.replacing import Replacing, ReplacingView
-from redbroker.streams.run.operators.summaries import Summary, convert_forwarded
+from redbroker.streams.run.operators.summaries import Summary
 from redbroker.streams.run.operators.table_aggregate import TableAggregate, make_change_serde, make_regrouper
 from redbroker.streams.run.operators.table_join import JoinedView, RowJoiner, TableJoin
 from redbroker.streams.run.operators.table_source import TableSource
@@ -645,7 +645,8 @@ class GroupedTable(Flow[K, V]):
 
         def make(task: TaskContext) -> Operator:
             operator = TableAggregate(task, name, key, state, initial, add, subtract)
-            return convert_forwarded(operator, convert_results)
+            operator.convert_results = convert_results
+            return operator
 
         table = add_stored_table(self, operation, make, value, store=name)
         table._node.row_serdes = key, value  # lets a task leave out a single change that fails

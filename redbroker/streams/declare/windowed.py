@@ -30,7 +30,7 @@ from redbroker.streams.run.operators.aggregation import Aggregation
 from redbroker.streams.run.operators.key_windows import KeyWindowView
 from redbroker.streams.run.operators.sessions import Sessions
 from redbroker.streams.run.operators.sliding import Sliding
-from redbroker.streams.run.operators.summaries import Summary, convert_forwarded
+from redbroker.streams.run.operators.summaries import Summary
 from redbroker.streams.run.operators.time_windows import FinalTimeWindows, TimeWindowUpdates
 from redbroker.streams.run.operators.window_tombstones import WindowTombstones
 from redbroker.streams.state.stores.window_store import WindowView
@@ -315,7 +315,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         store      the name of the state, for `app.query`
 
         None and NaN are left out, like NULL in SQL. A window that has nothing else has no result.
-        The list has whole values, the highest first. Values with the same number are in ascending order, field by field.
+        The list has whole values, the highest first. Ties are in ascending order of the values, field by field.
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument is wrong, or if the name is taken.
         It also raises that error for the changes of a table without `distinct`, which would list a row twice.
@@ -496,7 +496,8 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             joined_ms = compute_joined_retention_ms(task.plan.get_node(name), task.plan.nodes)
             retention_ms = max(aggregation.retention_ms, joined_ms)
             operator = _make_operator(task, replace(aggregation, retention_ms=retention_ms), windows)
-            return convert_forwarded(operator, convert_results)
+            operator.convert_results = convert_results
+            return operator
 
         node = self._add_node(
             operation,

@@ -104,8 +104,8 @@ def _has_other_timestamp(old: StatefulNode, new: StatefulNode) -> bool:
 
 RULES = (
     Rule(
-        "*: function predicate predicates joiner initial update add subtract merge on_timer; join: on",
-        "You change a function that you pass to an operation.",
+        "*: function predicate predicates joiner initial update add subtract merge on_timer; join: on; top: n distinct",
+        "You change a function that you pass to an operation, or the `n` of `top`.",
         "The application continues: the changed function gets the next records, and stored results stay. If the"
         " function makes keys or timestamps, the application logs a warning.",
     ),
@@ -295,7 +295,7 @@ RULES = (
         problem="no final() any more, or final() instead of retention",
     ),
     Rule(
-        "table to_table count reduce aggregate: ttl",
+        "table to_table count sum mean min max top reduce aggregate: ttl",
         "You add a `ttl`, or make a `ttl` shorter.",
         REFUSED,
         lambda old, new: _is_longer("ttl", old, new),

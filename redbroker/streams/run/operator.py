@@ -18,6 +18,8 @@ class Operator:
     """
 
     has_delayed_input = False
+    convert_results: Callable[[Records], Records] | None = None
+    """Converts what the operator forwards, if its state is more than the application sees: see `summaries.py`."""
     floor_ms = -1
 
     def __init__(self) -> None:
@@ -71,6 +73,8 @@ class Operator:
 
     async def forward(self, records: Records) -> None:
         """Pass records to each of the next operators. An empty batch is not passed on."""
+        if self.convert_results is not None:
+            records = self.convert_results(records)
         if records.keys:
             for process_next in self.next:
                 await process_next(records)

@@ -22,6 +22,7 @@ from redbroker.streams.state.records import Records
 from redbroker.streams.state.stores.key_window import NEXT_DUE, KeyWindow, decode_windows, encode_windows, get_end_ms
 from redbroker.streams.state.stores.store import Store
 from redbroker.streams.state.stores.view import TimedValue, View
+from redbroker.streams.state.values.serdes import NO_RESULT
 from redbroker.streams.state.values.windowed_key import WindowedKey
 
 if TYPE_CHECKING:
@@ -269,4 +270,6 @@ class KeyWindowView(View):
             self._decoded[field] = stored, decoded_windows
         _, windows_by_bounds = self._decoded[field]
         window = windows_by_bounds.get((key.start_ms, key.end_ms))
-        return None if window is None else TimedValue(self._decode(window.data), window.time_ms)
+        if window is None or window.data == NO_RESULT:
+            return None
+        return TimedValue(self._decode(window.data), window.time_ms)

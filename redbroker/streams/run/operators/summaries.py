@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from pydantic_core import from_json
 
-from redbroker.streams.run.operator import Operator
 from redbroker.streams.run.operators.aggregate import Aggregate
 from redbroker.streams.state.records import Records
 from redbroker.streams.state.values.serdes import NO_RESULT, Serde, encode_json
@@ -116,7 +115,7 @@ class SummaryAggregate(Aggregate):
 
     def __init__(self, task: TaskContext, store: str, key: Serde, summary: Summary) -> None:
         super().__init__(task, store, key, summary.make_serde(), summary.initial, summary.update)
-        convert_forwarded(self, summary.convert_to_results)
+        self.convert_results = summary.convert_to_results
         self._pick = summary.pick
 
     async def process(self, records: Records) -> None:
@@ -125,14 +124,6 @@ class SummaryAggregate(Aggregate):
         pick = self._pick
         has_number = [pick(key, value) is not None for key, value in zip(records.keys, records.values, strict=True)]
         await super().process(records if all(has_number) else records.select_where(has_number))
-
-
-def convert_forwarded(operator: Operator, convert: Callable[[Records], Records] | None) -> Operator:
-    """Let an operator forward `convert(records)` in place of its records, and return it. None changes nothing."""
-    if convert is not None:
-        forward = operator.forward
-        operator.forward = lambda records: forward(convert(records))  # type: ignore[method-assign]
-    return operator
 
 
 def _leave_out_missing(function: Pick) -> Pick:
