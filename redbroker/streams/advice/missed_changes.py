@@ -132,6 +132,9 @@ class MissedChanges:
         self.reads_windows = bool(shape.windows)
         self._joined = RecentKeys(key)
         self._deleted = RecentKeys(key)
+        self._noted = task.state.get_noted_times()
+        self._joined_name = f"{name} joined"
+        self._deleted_name = f"{name} deleted"
         self._joined_before_start_ms = -1
         self._has_warned = False
         self._is_warning_accepted = False
@@ -143,7 +146,12 @@ class MissedChanges:
             task.state.input_watchers[store].append(self._note_input)
 
     def note_start(self, *, joined_ms: int, deleted_ms: int) -> None:
-        """Note up to which times earlier owners of the task can have joined records, and deleted rows."""
+        """Note up to which times earlier owners of the task can have joined records, and deleted rows.
+
+        What they have noted limits these times: a new lookup has joined nothing, and many tables never delete a row.
+        """
+        joined_ms = min(joined_ms, self._noted.get_ms(self._joined_name))
+        deleted_ms = min(deleted_ms, self._noted.get_ms(self._deleted_name))
         self._joined.forget_until(joined_ms)
         self._deleted.forget_until(deleted_ms)
         self._joined_before_start_ms = joined_ms
@@ -175,6 +183,7 @@ class MissedChanges:
         is_deletion = [value is None for value in changes.values]
         if any(is_deletion):
             self._deleted.add(changes.select_where(is_deletion))
+            self._noted.note(self._deleted_name, self._deleted.latest_ms)
 
     def _check_changes(self, changes: Records, *, is_same_batch: bool) -> None:
         """Warn if a joined record has the key of one of these changes, and the same or a later time.
@@ -199,6 +208,7 @@ class MissedChanges:
         """Remember records that were joined."""
         if not self._has_warned:
             self._joined.add(records)
+            self._noted.note(self._joined_name, self._joined.latest_ms)
 
     def check_deleted(self, records: Records) -> None:
         """Warn if the row of one of these records, which have got none, was deleted after the record's time."""

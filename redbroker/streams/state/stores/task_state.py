@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, TypeVar
 from redbroker.streams.state.stores.emptied_windows import EmptiedWindows
 from redbroker.streams.state.stores.history import History
 from redbroker.streams.state.stores.horizon import Horizon
+from redbroker.streams.state.stores.noted_times import NotedTimes
 from redbroker.streams.state.stores.references import References
 from redbroker.streams.state.stores.replaced_rows import ReplacedRows
 from redbroker.streams.state.stores.store import Store
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from redbroker.streams.state.stream_time import StreamTime
 
 
-Part = TypeVar("Part", Store, Timers, WindowStore, References)
+Part = TypeVar("Part", Store, Timers, WindowStore, References, NotedTimes)
 
 
 class TaskState:
@@ -32,6 +33,7 @@ class TaskState:
 
     parts    everything that a commit stores, by Redis key. The task's `Commits` has the same dict
     is_new   the task has never committed, so Redis has nothing to read
+    fields   those of the stored task
 
     `on_roll_back` has functions that `roll_back` calls, for operators that keep a part of a batch in memory.
     `accept` calls those of `on_accept`. `input_watchers` has, by store, the functions that lookups have added: the
@@ -39,13 +41,21 @@ class TaskState:
     """
 
     def __init__(
-        self, reads: StateReads, keys: TaskKeys, parts: dict[bytes, State], time: StreamTime, *, is_new: bool
+        self,
+        reads: StateReads,
+        keys: TaskKeys,
+        parts: dict[bytes, State],
+        time: StreamTime,
+        *,
+        is_new: bool,
+        fields: Mapping[str, bytes] | None = None,
     ) -> None:
         self._reads = reads
         self._keys = keys
         self._parts = parts
         self._time = time
         self._is_new = is_new
+        self._fields = fields or {}
         self._histories: dict[str, History] = {}  # by store
         self._replaced_rows: dict[str, ReplacedRows] = {}  # by store
         self._time_before_batch: tuple[int, int] | None = None  # `now_ms` and `seen_ms`
@@ -113,6 +123,10 @@ class TaskState:
             timers = self._get_or_create(Timers, timers_key, create_timers)
             self._replaced_rows[name] = ReplacedRows(store, timers, self._time, Horizon(delays_ms))
         return self._replaced_rows[name]
+
+    def get_noted_times(self) -> NotedTimes:
+        """Return the times that the task notes for its next owners."""
+        return self._get_or_create(NotedTimes, b"noted times", lambda: NotedTimes(self._keys.task, self._fields))
 
     def _get_or_create(self, part_type: type[Part], key: bytes, create: Callable[[], Part]) -> Part:
         """Return the part of the state with this Redis key. At the first call, it is created and joins the commits."""
