@@ -42,6 +42,7 @@ from redbroker.engine.groups.service_reports import Flow
 from redbroker.engine.interface import require_redis
 from redbroker.engine.streams.stored_task import LOST
 from redbroker.streams.advice.shape_warnings import list_shape_warnings
+from redbroker.streams.advice.starts import TABLE_LACKS_ROWS
 from redbroker.streams.plan.continuation import check_partition
 from redbroker.streams.plan.nodes import Subtopology
 from redbroker.streams.plan.plan import Plan
@@ -121,7 +122,7 @@ class StreamRunner(Runner, RebalanceListener):
         self._spans = None if otel_api is None else StreamSpans(otel_api, application_id)
         self.failures = StreamFailures(plan, application_id, clock, config.timestamp_after_max_ms)
         for warning in list_shape_warnings(plan, application_id, strict_order=config.strict_order):
-            log.warning("%s", warning)
+            warning.log()
         self._engine = require_redis(connection.engine)
         in_flight_ms = 0 if isinstance(clock, ManualClock) else LIVE_MS  # the clock of a test stands still meanwhile
         self._upstream = Upstream(
@@ -574,13 +575,7 @@ class StreamRunner(Runner, RebalanceListener):
             offset = reset_offsets[partition] if partition < len(reset_offsets) else 0
             await consumer.seek(topic_partition, offset)
             if offset and self._plan.sources[topic].is_read_twice:
-                log.warning(
-                    "%s:%d is a stream and a table, and begins at offset %d after a reset. The table lacks earlier"
-                    " rows. Fix: reset the app to the start.",
-                    topic,
-                    partition,
-                    offset,
-                )
+                TABLE_LACKS_ROWS.about(topic=topic, partition=partition, offset=offset).log()
         else:
             await consumer.seek_to_default(topic_partition)
             await consumer.position(topic_partition)

@@ -19,9 +19,11 @@ from redbroker.app.topics.own_topics import (
     add_missing_work_configs,
     build_dead_letter_configs,
 )
+from redbroker.base.advice import Finding
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.streams.applications import Applications
 from redbroker.machines.consumer_group import ConsumerGroup
+from redbroker.streams.advice.starts import PARTITIONS_KEPT, SENDER_OUTDATED
 from redbroker.streams.declare.topology import Topology, find_plan, keep_plan
 from redbroker.streams.plan.nodes import Node, build_topology_error
 from redbroker.streams.plan.plan import Plan
@@ -72,7 +74,7 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
     processes can query the application before its streams have started.
     """
     partition_counts: dict[str, int] = {}
-    warnings: list[str] = []
+    warnings: list[Finding] = []
 
     async def adopt_stored(stored: bytes | None) -> bytes:
         """Make the plan that fits the `stored` description, and return the description to store.
@@ -97,7 +99,7 @@ async def prepare(engine: Engine, application_id: str, topology: Topology, *, on
     else:
         await applications.change(application_id, adopt_stored)
         for warning in warnings:
-            log.warning("%s", warning)
+            warning.log()
         await _log_if_name_is_shared(engine, application_id, topology)
         await _create_internal_topics(engine, find_plan(topology), partition_counts)
     plan = find_plan(topology)
@@ -129,8 +131,7 @@ def follow_deployment(topology: Topology, stored: Application) -> None:
         keep_plan(topology, adopt_state(make_plan(topology, stored), stored, partition_counts))
     except KafkaError:
         keep_plan(topology, replace(make_plan(topology), stored=Application(id=stored.id)))
-        message = "The streams of %s run with code that does not fit this process, which only sends. Fix: update it"
-        log.warning(message, stored.id)
+        SENDER_OUTDATED.about(application=stored.id).log()
 
 
 @contextlib.contextmanager
@@ -182,7 +183,7 @@ async def has_earlier_version(engine: Engine, application_id: str) -> bool:
     return stored is not None and not read_application(application_id, stored).is_sorted
 
 
-def _check_partition_counts(plan: Plan, partition_counts: Mapping[str, int]) -> list[str]:
+def _check_partition_counts(plan: Plan, partition_counts: Mapping[str, int]) -> list[Finding]:
     """Raise STREAMS_INVALID_TOPOLOGY if joined topics have different numbers of partitions.
 
     Return a warning for each `partitions=` that has no effect, because its internal topic exists with another number.
@@ -196,7 +197,7 @@ def _check_partition_counts(plan: Plan, partition_counts: Mapping[str, int]) -> 
                 " side, so that it gets as many as the other. For a table, use app.stream(…).repartition().to_table()"
             )
     return [
-        f"{topic} keeps its {partition_counts[topic]} partitions. It gets {declared_count} when the app is reset."
+        PARTITIONS_KEPT.about(topic=topic, existing=partition_counts[topic], declared=declared_count)
         for topic, (_, declared_count) in plan.internal.items()
         if isinstance(declared_count, int) and declared_count != partition_counts[topic]
     ]

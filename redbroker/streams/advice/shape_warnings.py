@@ -9,10 +9,10 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
+from redbroker.base.advice import Advice, Finding
+from redbroker.streams.advice.join_shapes import list_lookup_warnings, list_window_join_warnings
 from redbroker.streams.plan.delays import list_senders
-from redbroker.streams.plan.joined_windows import list_window_join_warnings
 from redbroker.streams.plan.layout.cutting import list_uncertain_topics, list_uncut_joins
-from redbroker.streams.plan.lookups import list_lookup_warnings
 from redbroker.streams.plan.timing import Timing, needs_time_order
 from redbroker.streams.run.tasks.deadlines import find_deadlines
 
@@ -20,8 +20,44 @@ if TYPE_CHECKING:
     from redbroker.streams.plan.nodes import Node
     from redbroker.streams.plan.plan import Plan
 
+LOGGER = "redbroker.client.app.streams"
 
-def list_shape_warnings(plan: Plan, application_id: str, *, strict_order: bool = False) -> list[str]:
+UNCUT_CYCLE = Advice(
+    LOGGER,
+    "In a replay, records of {topics} can be processed after later ones, so results can differ. Lag has the"
+    " same effect. The stored state keeps the join or merge {joins} in a task that cannot wait for them.",
+    fix="`redbroker streams reset {application}`.",
+    needs_reset=True,
+)
+READS_OWN_TOPIC = Advice(
+    LOGGER,
+    "The app writes {topic} and reads it again, but waits only for the senders of internal topics. So its"
+    " records can be processed after later ones, and results can differ.",
+    fix="go on with the stream itself, as in stream.to_table() or stream.repartition()",
+)
+QUIET_ROWS_STAY = Advice(
+    LOGGER,
+    "The groups of {topic} have rows with a ttl, which expire by the time of their own partition. So the rows"
+    " of a quiet partition stay in their groups.",
+    fix="let all partitions share their time, with repartition() before the operation that has the ttl, as in"
+    " app.stream(…).repartition().to_table(ttl=…)",
+)
+EXPIRED_ROWS_ARE_SEEN = Advice(
+    LOGGER,
+    "{topic} has changes of rows with a ttl, which expire by the time of their own partition. While that gets"
+    " no records, later operations still see its expired rows.",
+    fix="RedBroker(…, strict_order=True)",
+)
+ORDER_IS_LOST = Advice(
+    LOGGER,
+    "{operation} depends on the order of its records, but some come after later ones: a merge or join before it"
+    " passes on delayed results and others.",
+    fix="if the order matters, use an aggregate that does not depend on it: a window in place of timers or ttl, and"
+    " in place of to_table a reduce that keeps the later value",
+)
+
+
+def list_shape_warnings(plan: Plan, application_id: str, *, strict_order: bool = False) -> list[Finding]:
     """Return a warning, with its fix, for each part of a topology whose results can differ from those of SQL."""
     warnings = _list_cycle_warnings(plan, application_id)
     warnings += _list_own_topic_warnings(plan)
@@ -34,32 +70,26 @@ def list_shape_warnings(plan: Plan, application_id: str, *, strict_order: bool =
     return warnings
 
 
-def _list_cycle_warnings(plan: Plan, application_id: str) -> list[str]:
+def _list_cycle_warnings(plan: Plan, application_id: str) -> list[Finding]:
     """Return one warning if stored state keeps the app from cutting its cycles of internal topics."""
     topics = list_uncertain_topics(plan)
     if not topics:
         return []
     joins = list_uncut_joins(plan)
-    return [
-        f"In a replay, records of {', '.join(topics)} can be processed after later ones, so results can differ. Lag"
-        f" has the same effect. The stored state keeps the join or merge {', '.join(joins)} in a task that cannot wait"
-        f" for them. Fix: `redbroker streams reset {application_id}`."
-    ]
+    return [UNCUT_CYCLE.about(topics=", ".join(topics), joins=", ".join(joins), application=application_id)]
 
 
-def _list_own_topic_warnings(plan: Plan) -> list[str]:
+def _list_own_topic_warnings(plan: Plan) -> list[Finding]:
     """Return a warning for each topic that the app writes with `to`, and reads again where time matters."""
     written_topics = {node.topic for node in plan.nodes if node.operation == "sink"}
     return [
-        f"The app writes {source.topic} and reads it again, but waits only for the senders of internal topics. So its"
-        " records can be processed after later ones, and results can differ. Fix: go on with the stream itself, as in"
-        " stream.to_table() or stream.repartition()"
+        READS_OWN_TOPIC.about(topic=source.topic)
         for source in plan.sources.values()
         if source.topic in written_topics and source.depends_on_time and not source.internal
     ]
 
 
-def _list_quiet_expiry_warnings(plan: Plan) -> list[str]:
+def _list_quiet_expiry_warnings(plan: Plan) -> list[Finding]:
     """Return a warning for each grouping of rows with `ttl` that do not expire while their partition is quiet.
 
     Such a partition does not follow the time of the others: if its producer is only behind, it would lose rows that
@@ -74,16 +104,14 @@ def _list_quiet_expiry_warnings(plan: Plan) -> list[str]:
         if partition_counts.get(subtopology.name) == 1 or any(source.is_awaited for source in subtopology.sources):
             continue
         warnings += [
-            f"The groups of {topic} have rows with a ttl, which expire by the time of their own partition. So the rows"
-            " of a quiet partition stay in their groups. Fix: let all partitions share their time, with repartition()"
-            " before the operation that has the ttl, as in app.stream(…).repartition().to_table(ttl=…)"
+            QUIET_ROWS_STAY.about(topic=topic)
             for topic in _list_expiring_group_topics(subtopology.nodes)
             if deadlines[topic].compute_ms(0) == math.inf
         ]
     return warnings
 
 
-def _list_late_expiry_warnings(plan: Plan) -> list[str]:
+def _list_late_expiry_warnings(plan: Plan) -> list[Finding]:
     """Return a warning for each internal topic whose expiries are in time only with `strict_order`.
 
     No task can count these: while a partition is quiet, it sends nothing that could be out of order.
@@ -98,10 +126,7 @@ def _list_late_expiry_warnings(plan: Plan) -> list[str]:
         others = deadlines.leaders.difference(timing.get_upstream(sender))
         meets_other_topic = any(not source.internal for other in others for source in other.sources)
         if needs_order and (meets_other_topic or not has_one_time) and topic in _list_expiry_topics(sender.nodes):
-            warnings.append(
-                f"{topic} has changes of rows with a ttl, which expire by the time of their own partition. While that"
-                " gets no records, later operations still see its expired rows. Fix: RedBroker(…, strict_order=True)"
-            )
+            warnings.append(EXPIRED_ROWS_ARE_SEEN.about(topic=topic))
     return warnings
 
 
@@ -127,13 +152,10 @@ def _list_expiring_group_topics(nodes: Iterable[Node]) -> list[str]:
     return topics
 
 
-def list_order_warnings(plan: Plan) -> list[str]:
+def list_order_warnings(plan: Plan) -> list[Finding]:
     """Return a warning, with its fix, for each operation that needs the order of time, and does not get it."""
     return [
-        f"{node.name} depends on the order of its records, but some come after later ones: a merge or join before it"
-        " passes on delayed results and others. Fix: if the order matters, use an aggregate that does not depend on"
-        " it: a window in place of timers or ttl, and in place of to_table a reduce that keeps the later value"
-        for node in _find_unordered_state(plan.nodes, plan.sinks_by_source)
+        ORDER_IS_LOST.about(operation=node.name) for node in _find_unordered_state(plan.nodes, plan.sinks_by_source)
     ]
 
 

@@ -10,10 +10,18 @@ from collections.abc import Callable, Iterable
 from itertools import count
 from typing import TypeVar
 
+from redbroker.base.advice import Finding
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.streams.plan import change_notices as notices
 from redbroker.streams.plan.changes import find_broken_rule
 from redbroker.streams.plan.matching.matches import has_other_records, match_nodes, may_be_renamed
-from redbroker.streams.plan.matching.stateful_nodes import is_copy, is_numbered, list_destinations, list_stateful_nodes
+from redbroker.streams.plan.matching.stateful_nodes import (
+    has_other_key_function,
+    is_copy,
+    is_numbered,
+    list_destinations,
+    list_stateful_nodes,
+)
 from redbroker.streams.state.description import (
     PRIVATE,
     Application,
@@ -107,7 +115,7 @@ def _is_misread(old: StatefulNode, new: StatefulNode) -> bool:
 
 
 def adopt(
-    previous: Application | None, current: Application, warn: Callable[[str], None] = lambda message: None
+    previous: Application | None, current: Application, warn: Callable[[Finding], None] = lambda finding: None
 ) -> tuple[dict[str, str], Application]:
     """Let the `current` topology take over the state of the `previous`, stored one. Call `adopt_topics` first.
 
@@ -163,7 +171,7 @@ def _merge_parts(old: SubtopologyDescription, new: SubtopologyDescription) -> Su
     )
 
 
-def _adopt_stores(previous: Application, current: Application, warn: Callable[[str], None]) -> list[StatefulNode]:
+def _adopt_stores(previous: Application, current: Application, warn: Callable[[Finding], None]) -> list[StatefulNode]:
     """Give the stores of `current` the names that they have in Redis.
 
     Return the stores and internal topics of earlier topologies that `current` does not use any more. Raises
@@ -177,7 +185,7 @@ def _adopt_stores(previous: Application, current: Application, warn: Callable[[s
     matched_ids = {id(old) for old, _ in pairs}
     unmatched = [node for node in previous_nodes if id(node) not in matched_ids]
     continued_names = {new.name for old, new in pairs if old in previous_nodes}
-    messages: dict[str, str] = {}  # by the name of a store. A generated name can mean another store in each version
+    messages: dict[str, Finding] = {}  # by the name of a store. A generated name can mean another store in each version
 
     for old, new in pairs:  # `old` is None, or a node of the previous topology or of a still earlier one
         if is_copy(new):
@@ -209,10 +217,9 @@ def _adopt_stores(previous: Application, current: Application, warn: Callable[[s
     unused = [node for key, node in old_nodes.items() if key not in taken and (node.has_state or node.kind == "topic")]
     for node in unused:
         if node.has_state and node in previous_nodes and not is_copy(node):
-            subject = f"The store {node.name!r}"
-            if node.name in messages:
-                subject = f"{messages[node.name]} The store that had the name {node.name!r} before"
-            messages[node.name] = f"{subject} is not used any more. Results that wait in it do not come out."
+            first_warning = messages.get(node.name)
+            advice = notices.UNUSED_NAMESAKE if first_warning else notices.UNUSED_STORE
+            messages[node.name] = advice.about(store=node.name, first_warning=first_warning)
     for message in messages.values():
         warn(message)
     return _mark_outdated_copies(unused, continued=[old for old, _ in pairs if old is not None])
@@ -245,26 +252,18 @@ def _check_copy(
         raise build_refusal(application_id, problem, "undo this, or ")
 
 
-def _describe_partial_copy(application_id: str, copy: StatefulNode) -> str:
+def _describe_partial_copy(application_id: str, copy: StatefulNode) -> Finding:
     """Return the warning for a copy that fetches the rows from before it was added."""
     tables = _join_names(map(repr, copy.arguments["copy_of"]))
-    return (
-        f"The copy {copy.name!r} lacks the older rows of {tables}, and fetches each at its first use. If a"
-        " process of the previous version changes a row, the copy can miss that until the next change of the row."
-        f" Fix: `redbroker streams reset {application_id}`."
-    )
+    return notices.PARTIAL_COPY.about(copy=copy.name, tables=tables, application=application_id)
 
 
-def _describe_missing_results(application_id: str, store: StatefulNode, nodes: list[StatefulNode]) -> str:
+def _describe_missing_results(application_id: str, store: StatefulNode, nodes: list[StatefulNode]) -> Finding:
     """Return the warning for the store that `Table.readable` adds to a join by foreign key, if it lacks rows."""
     joins = [node for node in nodes if node.operation in ("join", "table_lookup")]
     reader_names = [repr(join.name) for join in joins if store.name in (join.inputs or ())]
     readers = _join_names(reader_names) if reader_names else "the operations after it"
-    return (
-        f"The join {store.join!r} has no store=, and has not stored its earlier results. Each of these rows is missing"
-        f" or outdated in {readers} until it changes. Fix: `redbroker streams reset {application_id}`. To avoid this,"
-        " give a join with on= a store= from the start."
-    )
+    return notices.MISSING_JOIN_RESULTS.about(join=store.join, readers=readers, application=application_id)
 
 
 def _mark_outdated_copies(unused: list[StatefulNode], continued: list[StatefulNode]) -> list[StatefulNode]:
@@ -312,29 +311,21 @@ def _check_change(
         raise build_refusal(application_id, f"{new.name!r} has {rule.problem}", alternative)
 
 
-def _describe_change(old: StatefulNode | None, new: StatefulNode, *, lacks_records: bool) -> str | None:
+def _describe_change(old: StatefulNode | None, new: StatefulNode, *, lacks_records: bool) -> Finding | None:
     """Return a warning if a store lacks records that were processed before, or has other functions or another name."""
     if lacks_records:
-        message = (
-            f"The store {new.name!r} goes on with the next record, and lacks those that were processed without it."
-        )
-        if old is not None and old.has_state:
-            message += " It still has what it stored before it was removed, which may be outdated."
-        return message
-    if old is not None and new.lost_inputs:
-        return (
-            f"The store {new.name!r} has another input, and keeps what it has stored for"
-            f" {_join_names(map(repr, new.lost_inputs))}. Fix: to remove that, reset the app."
-        )
-    if old is not None and old.keys != new.keys:  # `keys` is a hash of the node's functions
-        message = (
-            f"The store {new.name!r} has another function for its keys, times or values. What it has stored stays."
-        )
-        if new.rows:  # it aggregates the rows of a grouped table
-            message += " If it puts rows into other groups than before, totals are wrong. Fix: reset the app."
-        return message
-    if old is not None and old.name != new.name:
-        return f"The store {new.name!r} continues with the state of {old.name!r}."
+        advice = notices.RETURNED_STORE if old is not None and old.has_state else notices.NEW_STORE
+        return advice.about(store=new.name)
+    if old is None:
+        return None
+    if new.lost_inputs:
+        return notices.OTHER_INPUT.about(store=new.name, inputs=_join_names(map(repr, new.lost_inputs)))
+    if has_other_key_function(old, new):
+        aggregates_rows = bool(new.rows)  # those of a grouped table
+        advice = notices.OTHER_GROUPS if aggregates_rows else notices.OTHER_FUNCTION
+        return advice.about(store=new.name)
+    if old.name != new.name:
+        return notices.RENAMED_STORE.about(store=new.name, old_name=old.name)
     return None
 
 

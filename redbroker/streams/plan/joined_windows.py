@@ -24,38 +24,24 @@ def compute_joined_retention_ms(windows: Node, nodes: Sequence[Node]) -> int:
         return delays.get(node, Delay()).max_ms
 
     retention_ms = 0
-    for _, tables in _list_joins(nodes):
+    for _, tables in list_table_joins(nodes):
         if windows in tables:
-            close_ms = max(_get_open_ms(table) + get_delay_ms(table) for table in tables if _is_windowed(table))
+            close_ms = max(_get_open_ms(table) + get_delay_ms(table) for table in tables if is_windowed(table))
             retention_ms = max(retention_ms, close_ms - get_delay_ms(windows))
     return retention_ms if retention_ms > _get_open_ms(windows) else 0
 
 
 def compute_copy_retention_ms(copy: Node, nodes: Sequence[Node]) -> int | None:
     """Return how long after its end a window stays in a stored copy. It is None if the rows are not windows."""
-    if not _is_windowed(copy):
+    if not is_windowed(copy):
         return None
     retentions_ms = [_get_open_ms(copy), compute_joined_retention_ms(copy, nodes)]
-    for windows in _list_window_stores(copy):
+    for windows in list_window_stores(copy):
         retentions_ms += [windows.arguments["retention"], compute_joined_retention_ms(windows, nodes)]
     return max(retentions_ms) + 1  # sessions and sliding windows include their end
 
 
-def list_window_join_warnings(nodes: Sequence[Node]) -> list[str]:
-    """Return a warning, with its fix, for each join that may need a window at any time after it has closed."""
-    warnings = []
-    for join, tables in _list_joins(nodes):
-        names = sorted({windows.name for table in tables for windows in _list_window_stores(table)})
-        if names and not all(map(_is_windowed, tables)):
-            warnings.append(
-                f"{join.name} joins the windows of {', '.join(names)} with rows that can change after these windows are"
-                " deleted. Its results then lack the window. Fix: join a copy that is kept, as in"
-                " windows.to_stream().to_table()"
-            )
-    return warnings
-
-
-def _list_joins(nodes: Sequence[Node]) -> Iterator[tuple[Node, set[Node]]]:
+def list_table_joins(nodes: Sequence[Node]) -> Iterator[tuple[Node, set[Node]]]:
     """Yield each operation that joins rows of tables, with the nodes that store or deliver these rows."""
     for node in nodes:
         is_table_join = node.operation == "join" and not node.stores
@@ -75,20 +61,20 @@ def _find_stored_tables(join: Node) -> set[Node]:
     return tables
 
 
-def _list_window_stores(table: Node) -> list[Node]:
+def list_window_stores(table: Node) -> list[Node]:
     """Return the stores of windows that all rows of a stored table come from: itself, or those behind a copy."""
     if table.original is None:
         return [table] if table.format is not None and table.format.window else []
     declared = table.get_declared()
     origins = {declared} if declared.stores or not declared.parents else _find_stored_tables(declared)
-    if not all(map(_is_windowed, origins)):
+    if not all(map(is_windowed, origins)):
         return []
-    return [windows for origin in origins for windows in _list_window_stores(origin)]
+    return [windows for origin in origins for windows in list_window_stores(origin)]
 
 
-def _is_windowed(table: Node) -> bool:
-    return bool(_list_window_stores(table))
+def is_windowed(table: Node) -> bool:
+    return bool(list_window_stores(table))
 
 
 def _get_open_ms(table: Node) -> int:
-    return max(int(windows.arguments["open"]) for windows in _list_window_stores(table))
+    return max(int(windows.arguments["open"]) for windows in list_window_stores(table))

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 def list_table_stores(table: Node) -> list[TableStore]:
     """Return the stores from which the rows of a table are read or computed, except stores of windows."""
-    stores = [node.table_store for node in _list_store_nodes(table) if node.table_store is not None]
+    stores = [node.table_store for node in list_store_nodes(table) if node.table_store is not None]
     return list(dict.fromkeys(stores))
 
 
@@ -45,20 +45,20 @@ class LookupShape:
 def describe_lookup(plan: Plan, lookup: Node) -> LookupShape:
     """Return the shape of a lookup."""
     stream, table = lookup.parents
-    delays_ms = _compute_delays(plan)
-    gets_held_changes = any(delays_ms[source.node] is not None for source in _list_sources(plan, table))
+    delays_ms = compute_result_delays(plan)
+    gets_held_changes = any(delays_ms[source.node] is not None for source in list_sources(plan, table))
     if delays_ms[table] is not None:
         fix = "join the results that make the table as a stream, with before=, after= and grace="
         if gets_held_changes and delays_ms[table] == 0:  # results of timers, which are in time unless they are held
             fix += ". If a partition without records has held the change back, RedBroker(…, strict_order=True) helps"
-    elif all(node.operation == "table" for node in _list_store_nodes(table)) and not any(
-        source.internal for source in _list_sources(plan, table)
+    elif all(node.operation == "table" for node in list_store_nodes(table)) and not any(
+        source.internal for source in list_sources(plan, table)
     ):
         fix = "let records wait for changes, with history= of the table (and no ttl=) and grace= of the join"
     else:
         fix = "write the records that make the table in the order of time, and before those of the stream"
-    windows = [node.arguments for node in _list_store_nodes(table) if "retention" in node.arguments]
-    shares_source = not _find_origins(plan, stream).isdisjoint(_find_origins(plan, table))
+    windows = [node.arguments for node in list_store_nodes(table) if "retention" in node.arguments]
+    shares_source = not find_origins(plan, stream).isdisjoint(find_origins(plan, table))
     return LookupShape(
         orders_ties=shares_source and not gets_held_changes,
         stores=_list_same_key_stores(table),
@@ -69,16 +69,16 @@ def describe_lookup(plan: Plan, lookup: Node) -> LookupShape:
 
 def is_looked_up(plan: Plan, join: str) -> bool:
     """Return whether a lookup reads the results of the join by foreign key that has this name."""
-    return any(join in _list_same_key_stores(lookup.parents[1]) for lookup in _list_lookups(plan))
+    return any(join in _list_same_key_stores(lookup.parents[1]) for lookup in list_lookups(plan))
 
 
-def _find_origins(plan: Plan, node: Node) -> set[Node]:
+def find_origins(plan: Plan, node: Node) -> set[Node]:
     """Return the sources of the application's topics whose records cause the results of a node, through all tasks."""
     origins = set()
-    for source in _list_sources(plan, node):
+    for source in list_sources(plan, node):
         if source.topic in plan.internal:
             sink, _ = plan.internal[source.topic]
-            origins |= _find_origins(plan, sink)
+            origins |= find_origins(plan, sink)
         else:
             origins.add(source.node)
     return origins
@@ -95,34 +95,34 @@ def _list_same_key_stores(table: Node) -> list[str]:
     return list(dict.fromkeys(stores))
 
 
-def _list_store_nodes(table: Node) -> list[Node]:
+def list_store_nodes(table: Node) -> list[Node]:
     """Return the nodes from whose stores the rows of a table are read or computed."""
     if table.stores:
         return [table]
-    return [node for parent in table.parents for node in _list_store_nodes(parent)]
+    return [node for parent in table.parents for node in list_store_nodes(parent)]
 
 
 def mark_timed_lookups(plan: Plan) -> Plan:
     """Set `is_timed` for the lookups whose table is made of delayed results of the same task."""
     lookups = []
-    for lookup in _list_lookups(plan):
+    for lookup in list_lookups(plan):
         _, table = lookup.parents
-        if any(_get_own_delay_ms(node) is not None for node in _list_in_task(table)):
+        if any(get_own_delay_ms(node) is not None for node in list_in_task(table)):
             lookups.append(replace(lookup, is_timed=True))
     return plan.with_changes(nodes=lookups)
 
 
 def keep_rows_for_delayed_lookups(plan: Plan) -> Plan:
     """Set `TableStore.delays_ms`, so that a store keeps its replaced rows while delayed records can come."""
-    delays_ms = _compute_delays(plan)
+    delays_ms = compute_result_delays(plan)
     delays_by_store: dict[Node, dict[str, int]] = {}
-    for lookup in _list_lookups(plan):
+    for lookup in list_lookups(plan):
         _, table = lookup.parents
         delay_ms = delays_ms[lookup]
         if delay_ms is None and _gets_expiries_from_other_tasks(plan, lookup):
             delay_ms = 0  # a quiet partition holds them back, like the results of timers
         if delay_ms is not None:
-            for node in _list_store_nodes(table):
+            for node in list_store_nodes(table):
                 delays_by_store.setdefault(node, {})[lookup.name] = delay_ms
     nodes = [
         replace(node, table_store=replace(node.table_store, delays_ms=store_delays_ms))
@@ -135,23 +135,23 @@ def keep_rows_for_delayed_lookups(plan: Plan) -> Plan:
 def put_tables_first(plan: Plan) -> Plan:
     """Set `Source.priority`, so that a change of a lookup's table comes before a record with the same time."""
     sources = dict(plan.sources)
-    lookups = _list_lookups(plan)
+    lookups = list_lookups(plan)
     for _ in lookups:  # in rounds, because the stream of one lookup can feed the table of another
         for lookup in lookups:
             stream, table = lookup.parents
-            table_topics = [source.topic for source in _list_sources(plan, table)]
-            stream_topics = [source.topic for source in _list_sources(plan, stream) if source.topic not in table_topics]
+            table_topics = [source.topic for source in list_sources(plan, table)]
+            stream_topics = [source.topic for source in list_sources(plan, stream) if source.topic not in table_topics]
             for table_topic, stream_topic in product(table_topics, stream_topics):
                 if sources[table_topic].precedence <= sources[stream_topic].precedence:
                     sources[table_topic] = replace(sources[table_topic], priority=sources[stream_topic].priority + 1)
     return plan.with_changes(sources=sources.values())
 
 
-def _list_lookups(plan: Plan) -> list[Node]:
+def list_lookups(plan: Plan) -> list[Node]:
     return [node for node in plan.nodes if node.operation == "table_lookup"]
 
 
-def _get_own_delay_ms(node: Node) -> int | None:
+def get_own_delay_ms(node: Node) -> int | None:
     """Return how long after their time an operation can have results: 0 with timers. None if it has them at once.
 
     A source only passes on the delay of its sender. A table with a `ttl` hides expired rows before it deletes them.
@@ -161,7 +161,7 @@ def _get_own_delay_ms(node: Node) -> int | None:
     return node.delay.max_ms
 
 
-def _compute_delays(plan: Plan) -> dict[Node, int | None]:
+def compute_result_delays(plan: Plan) -> dict[Node, int | None]:
     """Return how long after their time the results of each node can come, in all tasks. None if they come at once."""
     delays_ms: dict[Node, int | None] = {}
     for node in plan.nodes:
@@ -170,7 +170,7 @@ def _compute_delays(plan: Plan) -> dict[Node, int | None]:
             sink, _ = plan.internal[node.topic]
             parents = (sink,)
         input_delays_ms = [delay_ms for parent in parents if (delay_ms := delays_ms[parent]) is not None]
-        own_delay_ms = _get_own_delay_ms(node)
+        own_delay_ms = get_own_delay_ms(node)
         if input_delays_ms or own_delay_ms is not None:
             delays_ms[node] = max(input_delays_ms, default=0) + (own_delay_ms or 0)
         else:
@@ -180,16 +180,16 @@ def _compute_delays(plan: Plan) -> dict[Node, int | None]:
 
 def _gets_expiries_from_other_tasks(plan: Plan, node: Node) -> bool:
     """Return whether rows that expire before an internal topic can cause results of a node."""
-    for source in _list_sources(plan, node):
+    for source in list_sources(plan, node):
         if source.topic in plan.internal:
             sink, _ = plan.internal[source.topic]
-            has_ttl = any(sender.arguments.get("ttl") for sender in _list_in_task(sink))
+            has_ttl = any(sender.arguments.get("ttl") for sender in list_in_task(sink))
             if has_ttl or _gets_expiries_from_other_tasks(plan, sink):
                 return True
     return False
 
 
-def _list_in_task(node: Node) -> list[Node]:
+def list_in_task(node: Node) -> list[Node]:
     """Return a node, and all nodes of the same task whose records cause its results."""
     nodes = [node]
     for child in nodes:  # the loop appends to the list
@@ -199,85 +199,13 @@ def _list_in_task(node: Node) -> list[Node]:
 
 def find_lookup_sources(lookup: Node, sources: Sequence[Source]) -> tuple[list[Source], list[Source]]:
     """Return those of `sources` that feed the stream of a lookup within its task, and those that feed its table."""
-    stream_nodes, table_nodes = map(_list_in_task, lookup.parents)
+    stream_nodes, table_nodes = map(list_in_task, lookup.parents)
     stream_sources = [source for source in sources if source.node in stream_nodes]
     table_sources = [source for source in sources if source.node in table_nodes]
     return stream_sources, table_sources
 
 
-def _list_sources(plan: Plan, node: Node) -> list[Source]:
+def list_sources(plan: Plan, node: Node) -> list[Source]:
     """Return the sources of the same task whose records cause the results of a node."""
-    nodes = _list_in_task(node)
+    nodes = list_in_task(node)
     return [source for source in plan.sources.values() if source.node in nodes]
-
-
-# --- warnings ----------------------------------------------------------------------------------------------------
-
-
-def list_lookup_warnings(plan: Plan) -> list[str]:
-    """Return a warning, with its fix, for each lookup whose records do not get the row of their time."""
-    delays_ms = _compute_delays(plan)
-    warnings = []
-    for lookup in _list_lookups(plan):
-        _, table = lookup.parents
-        if delays_ms[table]:
-            warnings.append(
-                f"The table of {lookup.name} is made of results that come after their time. A record sees those"
-                " that have come, and in a replay perhaps later ones. Fix: join the results as a stream, with before=,"
-                " after= and grace="
-            )
-        if delays_ms[lookup] is not None and _reads_windows(table):
-            warnings.append(
-                f"The records of {lookup.name} come after their time, and get windows as they are then, or none that"
-                " has closed. Fix: add final() to these windows, and join their results as a stream, with within="
-            )
-        if _passes_own_change(plan, lookup):
-            warnings.append(
-                f"The records of {lookup.name} also change its table, and are joined before they do, because their"
-                " operations are declared first. Fix: to see the change, declare the table first. For the previous"
-                " value, use process()"
-            )
-        if delays_ms[lookup] is None and delays_ms[table] is None and _arrives_twice(plan, lookup):
-            warnings.append(
-                f"The records of {lookup.name} also change its table, but through another internal topic. If records"
-                " of a key have the same time, one can see the changes of later ones. Fix: call repartition() once,"
-                " after the key is set, and use that stream for both the table and the join"
-            )
-    return warnings
-
-
-def _arrives_twice(plan: Plan, lookup: Node) -> bool:
-    """Return whether a record can reach a lookup through one topic of its task, and its table through another."""
-    stream, table = lookup.parents
-    for stream_source, table_source in product(_list_sources(plan, stream), _list_sources(plan, table)):
-        stream_origins = _find_origins(plan, stream_source.node)
-        table_origins = _find_origins(plan, table_source.node)
-        if stream_source is not table_source and not stream_origins.isdisjoint(table_origins):
-            return True
-    return False
-
-
-def _reads_windows(table: Node) -> bool:
-    """Return whether the rows of a table are read or computed from a store of windows, which keeps no earlier ones."""
-    return any(node.table_store is None for node in _list_store_nodes(table))
-
-
-def _passes_own_change(plan: Plan, lookup: Node) -> bool:
-    """Return whether a record can reach a lookup before it has changed a store that the lookup reads.
-
-    A record passes the children of a node in the order of their declaration, each with all that follows it.
-    """
-    stream, table = lookup.parents
-    to_stream = _list_in_task(stream)
-    if any(map(_get_own_delay_ms, [lookup, *to_stream])):
-        return False
-    to_stores = {earlier for node in _list_in_task(table) if node.stores for earlier in _list_in_task(node)}
-    for fork in to_stores.intersection(to_stream):
-        has_joined = False
-        for child in plan.nodes:
-            if fork not in child.parents:
-                continue
-            if has_joined and child in to_stores:
-                return True
-            has_joined |= child in to_stream
-    return False

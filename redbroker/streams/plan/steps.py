@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 
+from redbroker.base.advice import Finding
 from redbroker.streams.plan.continuation import adopt, adopt_topics
 from redbroker.streams.plan.delays import plan_source_delays
 from redbroker.streams.plan.describing import describe_plan
@@ -69,7 +70,7 @@ def adopt_state(
     plan: Plan,
     previous: Application,
     partition_counts: Mapping[str, int],
-    warn: Callable[[str], None] = lambda message: None,
+    warn: Callable[[Finding], None] = lambda finding: None,
 ) -> Plan:
     """Return the plan with the names that its subtopologies and stores have in Redis, and the description to store.
 

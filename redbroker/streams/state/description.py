@@ -103,6 +103,7 @@ class StatefulNode(Described):
     before, after  the operations that lead to it, and those that get its records
     ends           the topics and stores that its records reach; "" stands for all with generated names
     keys           a hash of its functions, and of those that make its keys and times
+    key_steps      the origins and a description of each operation that has one of these functions
     sides          for each input: its origins, and a hash of its operations
     rows           for an aggregate of a grouped table: the stores that have the table's rows
     join           for the store of the results of a join by foreign key: the name of that join
@@ -124,6 +125,7 @@ class StatefulNode(Described):
     after: list[str] = Field(default=[], exclude=True)
     ends: list[str]
     keys: str
+    key_steps: list[tuple[list[str], str]] = Field(default=[], exclude=True)
     sides: list[tuple[list[str], str]]
     arguments: dict[str, Any]
     rows: list[str] = Field(default=[], exclude=True)

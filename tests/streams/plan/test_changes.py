@@ -64,7 +64,9 @@ class Deployed:
             build(app)
             self.topics, self.changed = adopt_topics(self.stored, app.topology.describe("shop"))
             app.topology.move_topics(self.topics)
-            _, now = adopt(self.stored, app.topology.describe("shop"), self.warnings.append)
+            _, now = adopt(
+                self.stored, app.topology.describe("shop"), lambda finding: self.warnings.append(str(finding))
+            )
             self.stored = read_application("shop", now.stored())
             for each in self.stored.operations() if by_earlier_version and not number else ():
                 each.named = ""

@@ -249,7 +249,7 @@ def test_state_that_gets_records_out_of_order_has_a_warning(
         "sorted": merged.group_by_key().windowed_by(session("1s")).final().count(),
     }
     use(streams[shape])
-    assert [warning.split()[0] for warning in list_order_warnings(find_plan(app.topology))] == (
+    assert [str(warning).split()[0] for warning in list_order_warnings(find_plan(app.topology))] == (
         ["state"] if is_warned else []
     )
 
@@ -262,7 +262,7 @@ def test_a_copy_or_store_of_a_table_has_no_warning_about_order() -> None:
     joined = counts.join(app.table("c"), combine, on=str, store="joined")
     joined.to_stream().to_table(store="state")
     assert any(node.original for node in find_plan(app.topology).nodes)
-    assert [warning.split()[0] for warning in list_order_warnings(find_plan(app.topology))] == ["state"]
+    assert [str(warning).split()[0] for warning in list_order_warnings(find_plan(app.topology))] == ["state"]
 
 
 async def test_a_reduce_keeps_the_later_value_where_a_table_keeps_the_last_one(

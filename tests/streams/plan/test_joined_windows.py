@@ -9,7 +9,7 @@ import pytest
 
 from redbroker import RedBroker, hopping, session, sliding, tumbling
 from redbroker.engine import Engine
-from redbroker.streams.plan.joined_windows import list_window_join_warnings
+from redbroker.streams.advice.join_shapes import list_window_join_warnings
 from tests.streams.kafka.driver import Driver
 
 WINDOWS: dict[str, Callable[[str], Any]] = {
@@ -55,4 +55,4 @@ def test_a_join_of_windows_with_other_rows_has_a_warning(app: RedBroker, join: s
     windows = count_windows(app, "a", tumbling("1s"))
     JOINS[join](windows.to_stream().to_table() if is_copied else windows, app.table("b"))
     warnings = list_window_join_warnings(app.topology.nodes)
-    assert ["a-counts" in warning for warning in warnings] == ([] if is_copied else [True])
+    assert ["a-counts" in str(warning) for warning in warnings] == ([] if is_copied else [True])

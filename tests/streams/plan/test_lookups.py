@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 import pytest
 
 from redbroker import RedBroker, WindowedKey, hopping, tumbling
+from redbroker.streams.advice.join_shapes import list_lookup_warnings
 from redbroker.streams.declare.stream import Stream
 from redbroker.streams.declare.table import Table
 from redbroker.streams.declare.topology import find_plan
-from redbroker.streams.plan.lookups import list_lookup_warnings
 from tests.streams.results.operations import (
     Row,
     Windows,

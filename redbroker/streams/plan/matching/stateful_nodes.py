@@ -31,6 +31,21 @@ def is_copy(node: Operation | StatefulNode) -> bool:
     return "original" in node.arguments
 
 
+def has_other_key_function(old: StatefulNode, new: StatefulNode) -> bool:
+    """Return whether the function of a node has changed, or one that makes its keys or times.
+
+    Operations that only get topics of one version do not count: they come and go with a join or a merge.
+    """
+    if old.keys == new.keys:
+        return False
+    common_topics = set(old.origins) & set(new.origins)
+
+    def list_common_steps(node: StatefulNode) -> list[str]:
+        return sorted(step for origins, step in node.key_steps if not common_topics.isdisjoint(origins))
+
+    return list_common_steps(old) != list_common_steps(new)
+
+
 def list_stateful_nodes(app: Application, other: Application) -> list[StatefulNode]:
     """Describe the stateful nodes of `app` for a comparison with `other`, in the order of their declaration.
 
@@ -133,6 +148,7 @@ class _Graph:
             ends=list_destinations(downstream),
             rows=self._find_grouped_stores(first_parent),
             keys=self._hash_key_makers(operation, upstream),
+            key_steps=self._describe_key_steps(operation),
             sides=[self._describe_input(parent) for parent in operation.parents],
             arguments=operation.arguments | derived_arguments,
             join=senders[0].name if stores_foreign_join else "",
@@ -163,6 +179,23 @@ class _Graph:
             return UNKNOWN_HASH
         key_makers = [step for step in upstream if step.operation in KEY_MAKING_OPERATIONS or step is operation]
         return _hash_steps(self._describe_steps(key_makers))
+
+    def _describe_key_steps(self, operation: Operation) -> list[tuple[list[str], str]]:
+        """Return the origins and the description of an operation, and of those that make its keys and times.
+
+        The table of a lookup makes neither.
+        """
+        parents = dict(self._parents)
+        for name, step in self._operations.items():
+            if step.operation == "table_lookup":
+                parents[name] = parents[name][:1]
+        names = [step.arguments.get("original", step.name) for step in self._collect(operation.name, parents)]
+        steps = [self._operations[name] for name in dict.fromkeys(names) if name]
+        return [
+            (self._find_origins(step.name), *self._describe_steps([step]))
+            for step in steps
+            if step.operation in ("source", "select_key", "group_by") or step is operation
+        ]
 
     def _describe_input(self, parent: str) -> tuple[list[str], str]:
         """Return the topics whose records reach the operation `parent`, and a hash of the operations on their way."""
