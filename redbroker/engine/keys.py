@@ -139,6 +139,7 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           delivered                number of the last commit whose outputs are in internal topics
                           sent <topic>             stream time up to which it has sent everything to an internal topic
                           latest <topic>           largest stream time of the records that it has sent there
+                          graces                   JSON: what its operators have closed, see streams/run/tasks/graces.py
                           dropped                  JSON: [[operation, "late" | "skipped" | "dead", records], …]
                           counting                 the last epoch whose owner stores `dropped`
                           uncounted                1 if an owner before that has committed without it

@@ -52,15 +52,6 @@ def _has_waiting_results(node: StatefulNode) -> bool:
     return bool(node.arguments.get("final") or is_left_or_outer_join)
 
 
-def _reopens_windows(old: StatefulNode, new: StatefulNode) -> bool:
-    """Return whether a longer `grace` would open windows again whose state is deleted already."""
-    is_inner_join = old.arguments.get("how") == "inner"
-    # "open" is how long a window accepts records. Joins have neither argument, and the defaults make this false.
-    is_retained = old.arguments.get("retention", 0) >= new.arguments.get("open", 1)
-    can_reopen_safely = is_inner_join or is_retained
-    return _is_longer("grace", new, old) and not can_reopen_safely
-
-
 def _has_other_stored_types(old: StatefulNode, new: StatefulNode) -> bool:
     """Return whether a join stores records in both versions, and encodes them in another way now."""
     have_other_types = _make_difference_test("types")
@@ -247,7 +238,7 @@ RULES = (
         "join: within before after",
         "You change `within`, `before` or `after` of a join.",
         REFUSED,
-        _make_difference_test("within"),
+        lambda old, new: old.arguments["within"][:2] != new.arguments["within"][:2],  # before and after
         problem="another within, before or after",
     ),
     Rule(
@@ -267,10 +258,8 @@ RULES = (
     Rule(
         "tumbling hopping sliding session join: grace",
         "You make `grace` longer.",
-        "The application continues for inner joins, for joins with a table, and for windows whose old `retention`"
-        " covers the longer `grace`. Otherwise, the start is refused.",
-        _reopens_windows,
-        problem="a longer grace",
+        "The application continues. Open windows, and records that wait in a join, get the longer `grace`. Closed"
+        " windows stay closed, so records for them are still late.",
     ),
     Rule(
         "tumbling hopping sliding session join: grace",

@@ -136,7 +136,7 @@ def adopt(
             _check_partitions(current.id, previous_parts[part.name], part)
     _check_field_orders(previous, current)
     unused = _adopt_stores(previous, current, warn)
-    _set_first_graces(previous, current)
+    _keep_first_graces(previous, current)
     copies = {name for operation in current.operations() if is_copy(operation) for name in operation.stores}
     for part in current.parts:
         for name, store in part.stores.items():
@@ -150,13 +150,19 @@ def adopt(
     return stored_names, merged
 
 
-def _set_first_graces(previous: Application, current: Application) -> None:
-    """Set `first_grace` for the operations of `current`, whose stores have their names in Redis already."""
+def _keep_first_graces(previous: Application, current: Application) -> None:
+    """Carry over to the operations of `current` what a new `grace` must not change. Their stores are renamed already.
+
+    That is `first_grace`, and the size of the windows in which a join stores its records: the last item of `within`.
+    """
     old_by_store = {operation.stores[0]: operation for operation in previous.operations() if operation.stores}
     for operation in current.operations():
-        if operation.stores and "grace" in operation.arguments:
-            old = old_by_store.get(operation.stores[0], operation)
-            operation.first_grace = old.arguments.get("grace") if old.first_grace is None else old.first_grace
+        if not operation.stores or "grace" not in operation.arguments:
+            continue
+        old = old_by_store.get(operation.stores[0], operation)
+        operation.first_grace = old.arguments.get("grace") if old.first_grace is None else old.first_grace
+        if "within" in old.arguments:
+            operation.arguments = operation.arguments | {"within": old.arguments["within"]}
 
 
 def _merge_parts(old: SubtopologyDescription, new: SubtopologyDescription) -> SubtopologyDescription:

@@ -62,7 +62,7 @@ class Operator:
         return False
 
     async def keep_closed(self, floor_ms: int, raised_ms: int) -> None:
-        """Set the floor, before the first record. `raised_ms` is how much longer the grace is than at the last commit."""
+        """Set the floor, before the first record. The grace has grown by `raised_ms` since the last commit."""
         self.floor_ms = floor_ms
 
     def apply_floor(self, now_ms: Sequence[int]) -> Sequence[int]:

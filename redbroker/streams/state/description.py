@@ -219,12 +219,11 @@ class Application(Described):
                     stored_names[operation.named + suffix] = stored_name
         return stored_names
 
-    def get_first_grace(self, store: str, default: int) -> int:
-        """Return the `first_grace` of the operation whose store has this name in the topology."""
-        for operation in self.operations():
-            if operation.named == store and operation.stores and operation.first_grace is not None:
-                return operation.first_grace
-        return default
+    def find_operation(self, store: str) -> Operation | None:
+        """Return the operation whose first store has this name in the topology; None if there is none."""
+        return next(
+            (operation for operation in self.operations() if operation.stores and operation.named == store), None
+        )
 
     def stored(self) -> bytes:
         """Encode the description as JSON for Redis.

@@ -126,11 +126,9 @@ def case_with(theme: str, features: str) -> Case:
 
 def is_harmless(part: Part, name: str, value: Any) -> bool:
     """Whether the manual says that an app continues with another argument."""
-    if name == "grace_ms":
-        return value < vars(part)[name] or vars(part).get("how") == "inner"
     if name == "how":
         return isinstance(part, Lookup)
-    return name == "idle_ms" or (name, value) in [("ttl_ms", None), ("final", True)]
+    return name in ("idle_ms", "grace_ms") or (name, value) in [("ttl_ms", None), ("final", True)]
 
 
 def as_first(events: list[Event]) -> Event:

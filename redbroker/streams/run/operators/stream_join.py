@@ -162,7 +162,9 @@ class StreamJoin(Operator):
         self._name = name
         self._key = key
         self._window = window
-        self._size_ms = window.storage_window_ms
+        # The description has the size of the windows in which records were stored, perhaps with another grace.
+        described = task.plan.stored.find_operation(name)
+        self._size_ms: int = window.storage_window_ms if described is None else described.arguments["within"][2]
         self._kept_ms = window.kept_ms
         # How long after its end a stored window can still be needed.
         self._needed_ms = max(self._kept_ms, max(window.before_ms, window.after_ms) + window.grace_ms + 1)
@@ -193,6 +195,25 @@ class StreamJoin(Operator):
         self._used_records: dict[tuple[Window, bytes], KeyRecords] = {}  # what the batch has used
         # By side, window and part that may be too large now: its key, and a time in it.
         self._grown_parts: dict[tuple[Side, int, bytes], tuple[bytes, int]] = {}
+
+    async def keep_closed(self, floor_ms: int, raised_ms: int) -> None:
+        """Set the floor, and let the stored records without a partner wait for the present grace.
+
+        The largest time of each side grows with the grace, so that partners that are deleted still count as missing.
+        """
+        await super().keep_closed(floor_ms, raised_ms)
+        self._unmatched_timers.postpone_to(self._compute_unmatched_due_ms)
+        await self._load_latest()
+        for side in self._left, self._right:
+            if raised_ms and 0 <= side.latest_ms < floor_ms:
+                side.latest_ms = min(side.latest_ms + raised_ms, floor_ms)
+                self._store_latest(side)
+
+    def _compute_unmatched_due_ms(self, member: bytes) -> int:
+        """Return when the record of a timer has waited long enough for a partner."""
+        time_ms, is_left = TIMER_PREFIX.unpack_from(member)
+        side = self._left if is_left else self._right
+        return int(time_ms + side.after_ms + self._window.grace_ms + 1)
 
     async def left(self, records: Records) -> None:
         """Process records of the left stream."""
@@ -229,6 +250,7 @@ class StreamJoin(Operator):
         timers = self._unmatched_timers
         kept_ms = self._kept_ms
         grace_ms = self._window.grace_ms
+        floor_ms = self.floor_ms
         next_yield_count = DUE_MAX  # the number of results after which the event loop may run other tasks
         for side, field, key, value, time_ms, headers, now_ms in zip(
             sides, fields, records.keys, records.values, records.times_ms, records.headers, records.now_ms, strict=False
@@ -251,10 +273,11 @@ class StreamJoin(Operator):
             last_ms = time_ms + side.after_ms
             is_late = False
             is_kept = True
-            is_beyond_grace = time_ms + grace_ms < now_ms
+            closing_ms = now_ms if now_ms > floor_ms else floor_ms  # `max`, without a call
+            is_beyond_grace = time_ms + grace_ms < closing_ms
             if is_beyond_grace:
-                oldest_partner_ms = min(other.latest_ms - kept_ms + 1, now_ms - other.open_ms)
-                is_kept = time_ms >= min(side.latest_ms - kept_ms + 1, now_ms - side.open_ms)
+                oldest_partner_ms = min(other.latest_ms - kept_ms + 1, closing_ms - other.open_ms)
+                is_kept = time_ms >= min(side.latest_ms - kept_ms + 1, closing_ms - side.open_ms)
                 is_late = first_ms < oldest_partner_ms or not is_kept
                 first_ms = max(first_ms, oldest_partner_ms)
             partners = self._match_partners(other, field, first_ms, last_ms)
@@ -268,7 +291,7 @@ class StreamJoin(Operator):
                 joined = side.join(key, own_value, other.value.decode(partner))
                 results.append((key, joined, max(time_ms, other_ms), headers, now_ms))
             is_unmatched = side.is_outer and not partners
-            if is_unmatched and time_ms + side.open_ms < now_ms:
+            if is_unmatched and time_ms + side.open_ms < closing_ms:
                 own_value = value if is_immutable else side.value.decode(data)
                 results.append((key, side.join(key, own_value, None), time_ms, headers, now_ms))
                 is_unmatched = False

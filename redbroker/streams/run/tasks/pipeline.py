@@ -16,6 +16,7 @@ from redbroker.streams.run.operator import Transform
 from redbroker.streams.run.operators.sink import Sink
 from redbroker.streams.run.tasks.diamonds import connect_diamonds
 from redbroker.streams.run.tasks.due_order import DueOrder
+from redbroker.streams.run.tasks.graces import Graces
 from redbroker.streams.run.tasks.held_results import HeldResults
 from redbroker.streams.run.tasks.mixed import MixedBatches
 
@@ -53,6 +54,7 @@ class Pipeline:
         """
         self._task = task
         operators = _create_operators(subtopology, task, overtakable)
+        self._operators = operators
         self._delays: dict[Operator, int] = {}  # how far the input of each can be behind the stream time, in ms
         self.sink_delays: dict[str, int] = {}
         self._set_delays(operators)
@@ -89,6 +91,10 @@ class Pipeline:
                 needs_time = node in out_of_order or (node.feeds_windows and delay.max_ms > 0)
                 operator.keeps_order = not needs_time
                 operator.ahead_ms = compute_disorder_ms(delay) if node.feeds_windows else 0
+
+    def create_graces(self, task_key: bytes, get_commit_number: Callable[[], int]) -> Graces:
+        """Return the part of the task's state that keeps the closed windows of these operators closed."""
+        return Graces(self._operators, self._delays, self._task.time, task_key, get_commit_number)
 
     @property
     def next_due_ms(self) -> float:

@@ -193,6 +193,10 @@ class Task:
         self.context = context
         pipeline = Pipeline(self.subtopology, context, self._overtakable)
         self._pipeline = pipeline
+        graces = pipeline.create_graces(self.keys.task, lambda: self.commits.number)
+        await graces.restore(self.subtopology, fields)
+        context.state.accept()  # what the operators have changed for a longer grace
+        self._state_parts[b"graces"] = graces
         self._cached_store_count = sum(len(node.stores) for node in self.subtopology.nodes)
         self._cache.store_count += self._cached_store_count
 
