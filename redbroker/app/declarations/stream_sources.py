@@ -21,6 +21,7 @@ from redbroker.streams.declare.topology import Topology
 from redbroker.streams.plan.durations import parse_duration_ms
 from redbroker.streams.plan.nodes import OnFailure, build_topology_error
 from redbroker.streams.state.values.encodings import detect_encoding
+from redbroker.streams.state.values.passed_on import adapt_to_passed_on
 from redbroker.streams.state.values.stored_fields import add_class_check
 
 if TYPE_CHECKING:
@@ -270,6 +271,8 @@ class StreamSources(ABC):
             value_serde = self.topology.types.value
         elif topic.value_type not in (str, bytes, dict, list):
             value_serde = add_class_check(value_serde, f"value of {topic.name}")
+        if topic.value_type not in (str, bytes):
+            value_serde = adapt_to_passed_on(value_serde)
         return key_serde, value_serde
 
     @property
