@@ -25,16 +25,41 @@ if TYPE_CHECKING:
 KEYS_MAX = 10_000
 """At least so many records are remembered, in whole batches, and so many deletions."""
 
-MISSED_CHANGE = Advice(
-    "redbroker.streams.counts",
-    "A change with the time {time} reached {lookup} out of order. Records with the same or a later time can"
-    " have missed it.",
-    fix="{fix}.",
+MISSED = (
+    "A change with the time {time} reached {lookup} out of order. Records with the same or a later time can have"
+    " missed it."
 )
+JOIN_AS_STREAM = "join the results that make the table as a stream, with before=, after= and grace="
+MISSED_ROW_OF_TOPIC = Advice(
+    "redbroker.streams.counts",
+    MISSED,
+    fix="let records wait for changes, with history= of the table (and no ttl=) and grace= of the join. To add"
+    " history=, reset the app.",
+    needs_reset=True,
+)
+MISSED_DELAYED_RESULT = Advice("redbroker.streams.counts", MISSED, fix=JOIN_AS_STREAM + ".")
+MISSED_HELD_RESULT = Advice(
+    "redbroker.streams.counts",
+    MISSED,
+    fix=JOIN_AS_STREAM + ". If a partition without records has held the change back, RedBroker(…, strict_order=True)"
+    " helps.",
+)
+MISSED_OTHER_RESULT = Advice(
+    "redbroker.streams.counts",
+    MISSED,
+    fix="write the records that make the table in the order of time, and before those of the stream.",
+)
+MISSED_BY_TABLE_INPUT = {
+    "topics": MISSED_ROW_OF_TOPIC,
+    "delayed": MISSED_DELAYED_RESULT,
+    "timers": MISSED_HELD_RESULT,
+    "other": MISSED_OTHER_RESULT,
+}
 ROW_DELETED_LATER = Advice(
     "redbroker.streams.counts",
     "A record with the time {time} got no row in {lookup}, but its row can have been deleted after that time.",
-    fix="keep earlier rows, with app.table(…, history=…) and without ttl=.",
+    fix="keep earlier rows, with app.table(…, history=…) and without ttl=. To add history=, reset the app.",
+    needs_reset=True,
 )
 WINDOW_NOT_KEPT = Advice(
     "redbroker.streams.counts",
@@ -202,7 +227,7 @@ class MissedChanges:
         ]
         missed = self._joined.find([time_range for time_range in ranges if time_range.first_ms <= time_range.last_ms])
         if missed is not None:
-            self._warn(MISSED_CHANGE, missed.first_ms - tie_ms)
+            self._warn(MISSED_BY_TABLE_INPUT[self._shape.table_input], missed.first_ms - tie_ms)
 
     def note_records(self, records: Records) -> None:
         """Remember records that were joined."""
@@ -243,7 +268,7 @@ class MissedChanges:
 
     def _warn(self, advice: Advice, time_ms: int) -> None:
         self._has_warned = True
-        finding = advice.about(time=format_time(time_ms), lookup=self._name, fix=self._shape.fix)
+        finding = advice.about(time=format_time(time_ms), lookup=self._name)
         self._counts.warn(("late", self._name), finding)
 
     def _accept(self) -> None:

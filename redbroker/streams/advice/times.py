@@ -27,7 +27,8 @@ ROW_NOT_KEPT = Advice(
     "redbroker.streams.counts",
     "A record with the time {time} came too late for {lookup}: its row had changed, and the row of its time"
     " was not kept. Such records are joined with what the table has, and counted as late.",
-    fix="keep earlier rows for longer, with app.table(…, history=…) and without ttl=.",
+    fix="keep earlier rows for longer, with app.table(…, history=…) and without ttl=. To add history=, reset the app.",
+    needs_reset=True,
 )
 UNTIMED_DELETION = Advice(
     "redbroker.streams.counts",

@@ -12,11 +12,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import product
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 if TYPE_CHECKING:
     from redbroker.streams.plan.nodes import Node, Source, TableStore
     from redbroker.streams.plan.plan import Plan
+
+TableInput = Literal["topics", "delayed", "timers", "other"]
 
 
 def list_table_stores(table: Node) -> list[TableStore]:
@@ -33,13 +35,14 @@ class LookupShape:
                      topic, and no task upstream holds changes back
     stores           those of the task whose input changes the row of the same key, and its joins by foreign key
     windows          the grace and the retention, in ms, of each store of windows that it reads
-    fix              what to do if changes come after their records
+    table_input      what makes its table: the rows of `topics`, `delayed` results, results of `timers` that another
+                     task can hold back, or `other` operations
     """
 
     orders_ties: bool
     stores: list[str]
     windows: list[tuple[int, int]]
-    fix: str
+    table_input: TableInput
 
 
 def describe_lookup(plan: Plan, lookup: Node) -> LookupShape:
@@ -47,23 +50,22 @@ def describe_lookup(plan: Plan, lookup: Node) -> LookupShape:
     stream, table = lookup.parents
     delays_ms = compute_result_delays(plan)
     gets_held_changes = any(delays_ms[source.node] is not None for source in list_sources(plan, table))
+    table_input: TableInput
     if delays_ms[table] is not None:
-        fix = "join the results that make the table as a stream, with before=, after= and grace="
-        if gets_held_changes and delays_ms[table] == 0:  # results of timers, which are in time unless they are held
-            fix += ". If a partition without records has held the change back, RedBroker(…, strict_order=True) helps"
+        table_input = "timers" if gets_held_changes and delays_ms[table] == 0 else "delayed"
     elif all(node.operation == "table" for node in list_store_nodes(table)) and not any(
         source.internal for source in list_sources(plan, table)
     ):
-        fix = "let records wait for changes, with history= of the table (and no ttl=) and grace= of the join"
+        table_input = "topics"
     else:
-        fix = "write the records that make the table in the order of time, and before those of the stream"
+        table_input = "other"
     windows = [node.arguments for node in list_store_nodes(table) if "retention" in node.arguments]
     shares_source = not find_origins(plan, stream).isdisjoint(find_origins(plan, table))
     return LookupShape(
         orders_ties=shares_source and not gets_held_changes,
         stores=_list_same_key_stores(table),
         windows=[(window["grace"], window["retention"]) for window in windows],
-        fix=fix,
+        table_input=table_input,
     )
 
 
