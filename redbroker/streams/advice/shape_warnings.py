@@ -35,13 +35,6 @@ READS_OWN_TOPIC = Advice(
     " records can be processed after later ones, and results can differ.",
     fix="go on with the stream itself, as in stream.to_table() or stream.repartition()",
 )
-QUIET_ROWS_STAY = Advice(
-    LOGGER,
-    "The groups of {topic} have rows with a ttl, which expire by the time of their own partition. So the rows"
-    " of a quiet partition stay in their groups.",
-    fix="let all partitions share their time, with repartition() before the operation that has the ttl, as in"
-    " app.stream(…).repartition().to_table(ttl=…)",
-)
 EXPIRED_ROWS_ARE_SEEN = Advice(
     LOGGER,
     "{topic} has changes of rows with a ttl, which expire by the time of their own partition. While that gets"
@@ -64,7 +57,6 @@ def list_shape_warnings(plan: Plan, application_id: str, *, strict_order: bool =
     warnings += list_lookup_warnings(plan)
     warnings += list_order_warnings(plan)
     warnings += list_window_join_warnings(plan.nodes)
-    warnings += _list_quiet_expiry_warnings(plan)
     if not strict_order:
         warnings += _list_late_expiry_warnings(plan)
     return warnings
@@ -89,32 +81,10 @@ def _list_own_topic_warnings(plan: Plan) -> list[Finding]:
     ]
 
 
-def _list_quiet_expiry_warnings(plan: Plan) -> list[Finding]:
-    """Return a warning for each grouping of rows with `ttl` that do not expire while their partition is quiet.
-
-    Such a partition does not follow the time of the others: if its producer is only behind, it would lose rows that
-    its next records need. It does follow if the groups have a deadline, or if it waits for tasks upstream.
-    Groups that have a deadline only with `strict_order` get the warning of `_list_late_expiry_warnings`.
-    """
-    subtopologies = plan.subtopologies
-    deadlines = find_deadlines(Timing(subtopologies), strict_order=True)
-    partition_counts = {part.name: part.partitions for part in plan.stored.parts}
-    warnings = []
-    for subtopology in subtopologies:
-        if partition_counts.get(subtopology.name) == 1 or any(source.is_awaited for source in subtopology.sources):
-            continue
-        warnings += [
-            QUIET_ROWS_STAY.about(topic=topic)
-            for topic in _list_expiring_group_topics(subtopology.nodes)
-            if deadlines[topic].compute_ms(0) == math.inf
-        ]
-    return warnings
-
-
 def _list_late_expiry_warnings(plan: Plan) -> list[Finding]:
     """Return a warning for each internal topic whose expiries are in time only with `strict_order`.
 
-    No task can count these: while a partition is quiet, it sends nothing that could be out of order.
+    No task can count these: until a quiet partition follows the others, it sends nothing that could be out of order.
     """
     timing = Timing(plan.subtopologies)
     partition_counts = {part.name: part.partitions for part in plan.stored.parts}
@@ -137,19 +107,6 @@ def _list_expiry_topics(nodes: Iterable[Node]) -> list[str | None]:
         if node.arguments.get("ttl") or not expiring.isdisjoint(node.causing_parents):
             expiring.add(node)
     return [node.topic for node in expiring if node.operation == "sink"]
-
-
-def _list_expiring_group_topics(nodes: Iterable[Node]) -> list[str]:
-    """Return the internal topics to which these nodes of one task send the groups of rows that have a `ttl`."""
-    topics = []
-    expiring: set[Node] = set()  # the tables whose rows change when a `ttl` has passed, and their groupings
-    for node in nodes:
-        has_expiring_input = not expiring.isdisjoint(node.parents)
-        if node.arguments.get("ttl") or (has_expiring_input and (node.is_table or node.operation == "group_by")):
-            expiring.add(node)
-        elif has_expiring_input and node.topic is not None and node.parents[0].operation == "group_by":
-            topics.append(node.topic)
-    return topics
 
 
 def list_order_warnings(plan: Plan) -> list[Finding]:

@@ -145,8 +145,8 @@ async def send_all(t: Any, records: list[Sent]) -> None:
         await t.send(sent.topic, sent.value, key=sent.key, timestamp_ms=sent.time_ms)
 
 
-@pytest.mark.parametrize(("partitions", "shares_time", "count"), [(1, False, 1), (3, True, 1), (3, False, 5)])
-async def test_the_start_warns_if_quiet_rows_stay_in_groups(partitions: int, shares_time: bool, count: int) -> None:
+@pytest.mark.parametrize(("partitions", "shares_time"), [(1, False), (3, True), (3, False)])
+async def test_the_rows_of_a_quiet_partition_leave_their_groups(partitions: int, shares_time: bool) -> None:
     app = RedBroker(application_id="test")
     rows = app.stream("left", partitions=partitions)
     table = (rows.repartition() if shares_time else rows).to_table(ttl="5s")
@@ -155,8 +155,9 @@ async def test_the_start_warns_if_quiet_rows_stay_in_groups(partitions: int, sha
         async with app.test() as t:
             await send_all(t, [Sent("left", key, 1, START_MS) for key in "abcdef"])
             await send_all(t, [Sent("left", "a", 1, START_MS + 60_000)])
-            assert int((await t.records("out"))[-1].value) == count
-    assert ["quiet partition" in warning for warning in warnings] == ([] if count == 1 else [True])
+            await t.advance("1h")
+            assert int((await t.records("out"))[-1].value) == 1
+    assert warnings == []
 
 
 @pytest.mark.parametrize("is_regrouped", [False, True])

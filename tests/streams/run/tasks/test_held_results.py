@@ -1,0 +1,58 @@
+"""Windows behind final windows close as soon as no earlier window can send a result into them."""
+
+from __future__ import annotations
+
+from collections import Counter
+from datetime import UTC, datetime
+from typing import Any
+
+import pytest
+
+from redbroker import RedBroker, hopping, tumbling
+from redbroker.streams.run.operators import time_windows
+
+HOUR_MS = 3_600_000
+MONDAY_MS = round(datetime(2025, 12, 22, tzinfo=UTC).timestamp() * 1000)
+NEW_YORK = "America/New_York"
+
+
+def add_up_twice(app: RedBroker, first: Any, second: Any) -> None:
+    flights = app.stream("flights").group_by(lambda destination: destination)
+    counts = flights.windowed_by(first).final().count()
+    counts.group_by(lambda count: "all").windowed_by(second).final().reduce(lambda one, other: one + other).to("totals")
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "closing_hour", "total"),
+    [
+        (tumbling("1d"), tumbling("1d"), 24, 8),
+        (tumbling("6h"), tumbling("1d"), 24, 8),
+        (tumbling("1d", grace="3h"), tumbling("1d"), 27, 8),
+        (tumbling("day", tz=NEW_YORK), tumbling("day", tz=NEW_YORK), 6, 2),
+        (hopping("12h", "6h"), tumbling("1d"), 30, 15),  # the window from 18:00 has a result for Monday
+    ],
+    ids=["day", "hours", "grace", "calendar", "hopping"],
+)
+async def test_the_second_window_closes_with_the_last_one_that_can_reach_it(
+    app: RedBroker, first: Any, second: Any, closing_hour: int, total: int
+) -> None:
+    add_up_twice(app, first, second)
+    async with app.test() as t:
+        for hour in range(0, closing_hour + 1, 3):
+            assert await t.sent("totals") == []
+            await t.send("flights", hour % 9, timestamp_ms=MONDAY_MS + hour * HOUR_MS)
+        assert await t.sent("totals") == [b"%d" % total]
+
+
+async def test_the_second_window_waits_for_results_that_take_several_commits(
+    app: RedBroker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time_windows, "RESULTS_MAX", 2)
+    add_up_twice(app, tumbling("1d"), tumbling("1d"))
+    hours = range(0, 73)
+    async with app.test() as t:
+        async with t.backlog():
+            for hour in hours:
+                await t.send("flights", hour, timestamp_ms=MONDAY_MS + hour * HOUR_MS)
+        flights_by_day = Counter(hour // 24 for hour in hours)
+        assert list(map(int, await t.sent("totals"))) == [flights_by_day[day] for day in range(3)]

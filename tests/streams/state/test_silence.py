@@ -1,0 +1,80 @@
+"""The rule for quiet partitions, against a model that keeps the whole history and has no state."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import pairwise
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from redbroker.streams.state.silence import Look, Silence
+
+CLOCK_MS = 1_800_000_000_000
+MINUTE_MS = 60_000
+HOUR_MS = 3_600_000
+
+
+@st.composite
+def draw_looks(draw: st.DrawFn) -> list[Look]:
+    """Draw looks at a partition with old records. The others always have a time."""
+    looks = [Look(CLOCK_MS, others_ms=0, own_ms=0, end=1, is_done=True)]
+    for _ in range(draw(st.integers(0, 30))):
+        last = looks[-1]
+        is_written = draw(st.sampled_from([False, False, False, True]))
+        own_step_ms = draw(st.sampled_from([0, 500, MINUTE_MS, 3 * HOUR_MS])) if is_written else 0
+        look = Look(
+            clock_ms=last.clock_ms + draw(st.sampled_from([0, 1_000, 3_000, MINUTE_MS, HOUR_MS])),
+            others_ms=last.others_ms + draw(st.sampled_from([0, 500, MINUTE_MS, HOUR_MS])),
+            own_ms=last.own_ms + own_step_ms,
+            end=last.end + is_written,
+            is_done=draw(st.sampled_from([True, True, True, False])),
+        )
+        looks.append(look)
+    return looks
+
+
+def compute_promised_ms(looks: Sequence[Look]) -> int:
+    """Return the latest time that the others had long enough ago, with nothing written or unread since."""
+    now = looks[-1]
+    lags_ms = [max(0, before.others_ms - after.own_ms) for before, after in pairwise(looks) if before.end != after.end]
+    patience_ms = min(4_000 + 2 * [0, *lags_ms][-1], HOUR_MS)
+    promised_ms = -1
+    for index, look in enumerate(looks):
+        is_silent_since = all(later.is_done and later.end == now.end for later in looks[index:])
+        if is_silent_since and now.clock_ms - look.clock_ms >= patience_ms:
+            promised_ms = look.others_ms
+    return promised_ms
+
+
+@given(draw_looks())
+def test_a_task_may_follow_exactly_as_far_as_the_model_says(looks: list[Look]) -> None:
+    silence = Silence()
+    for count, look in enumerate(looks, 1):
+        silence.observe(look)
+        assert silence.follow_ms == compute_promised_ms(looks[:count])
+
+
+@given(lag_s=st.integers(5, 500), interval_share=st.floats(0, 1), first_look_s=st.integers(0, 500))
+def test_a_live_producer_that_sends_once_within_its_lag_is_never_passed(
+    lag_s: int, interval_share: float, first_look_s: int
+) -> None:
+    interval_s = max(1, int(min(lag_s, 100) * interval_share))
+    silence = Silence()
+    for second in range(first_look_s, first_look_s + 4 * interval_s):
+        clock_ms = CLOCK_MS + 1_000 * second
+        write_count = second // interval_s
+        own_ms = CLOCK_MS + 1_000 * (write_count * interval_s - lag_s)
+        silence.observe(Look(clock_ms, others_ms=clock_ms, own_ms=own_ms, end=write_count, is_done=True))
+        assert silence.follow_ms == -1
+
+
+def test_the_wait_begins_again_after_an_interruption() -> None:
+    silence = Silence()
+    look = Look(CLOCK_MS, others_ms=HOUR_MS, own_ms=0, end=1, is_done=True)
+    silence.observe(look)
+    silence.interrupt()
+    silence.observe(look._replace(clock_ms=CLOCK_MS + MINUTE_MS))
+    assert silence.follow_ms == -1
+    silence.observe(look._replace(clock_ms=CLOCK_MS + MINUTE_MS + 4_000))
+    assert silence.follow_ms == HOUR_MS
