@@ -31,6 +31,7 @@ from redbroker.cli.shared import (
     run_over_redis,
     run_with_engine,
 )
+from redbroker.cli.streams_plan_view import draw_plan, format_plan, has_plan
 from redbroker.cli.streams_view import load_snapshot, render
 from redbroker.operations.wording import format_size
 
@@ -78,6 +79,9 @@ def list_applications(storage: StorageOption = None, output: FormatOption = Form
 def describe(
     name: Name,
     mermaid: Annotated[bool, typer.Option("--mermaid", help="Print only the graph, for Markdown pages.")] = False,
+    plan: Annotated[
+        bool, typer.Option("--plan", help="Print only the plan: copies, delays, and which tasks wait for which.")
+    ] = False,
     watching: WatchOption = False,
     every_s: EveryOption = 1.0,
     storage: StorageOption = None,
@@ -87,8 +91,13 @@ def describe(
 
     async def print_application(engine: Engine) -> None:
         application = await load_application(engine, name)
+        if plan and not has_plan(application):
+            print_note(f"{name} was last started by version 0.9 or an earlier one, which stores only the graph.")
         if mermaid:
-            print("\n".join(map(escape_controls, application.mermaid().splitlines())))
+            _print_lines(draw_plan(application) if plan else application.mermaid())
+            return
+        if plan and output is Format.TEXT:  # the JSON below always has the plan of each operation
+            _print_lines(format_plan(application))
             return
         load_page = partial(load_snapshot, engine, application)
         render_page = partial(render, application)
@@ -98,6 +107,10 @@ def describe(
             print_page(output, await load_page(), render_page)
 
     run_with_engine(load_redis_settings(storage), print_application)
+
+
+def _print_lines(text: str) -> None:
+    print("\n".join(map(escape_controls, text.splitlines())))
 
 
 @app.command()

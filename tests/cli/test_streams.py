@@ -65,6 +65,12 @@ def test_an_application_is_shown_and_reset(storage: Server) -> None:
     assert "  [orders] ─► paid (filter) ─► [paid-orders]\n" in text
     assert "  [shop-repartition-1] ─► totals (count) ─► to_stream-1 ─► [totals]\n" in text
     assert "t_orders --> n0_1\n" in command("streams", "describe", "shop", "--mermaid").out
+    plan = command("streams", "describe", "shop", "--plan")
+    assert plan.out.endswith("─► [totals]\n  * [shop-repartition-1] is awaited: the task waits for orders\n")
+    assert not plan.err
+    assert "  t2 ==>|" in command("streams", "describe", "shop", "--plan", "--mermaid").out
+    [_, counting] = as_json("streams", "describe", "shop", "--plan")["subtopologies"]
+    assert counting["operations"][0]["plan"]["is_awaited"]
 
     error = failure(2, "topic", "add-partitions", "shop-repartition-1", "--to", "4")
     assert "fix: redbroker streams reset shop" in error

@@ -8,7 +8,14 @@ from redbroker.streams.plan.delays import list_senders
 from redbroker.streams.plan.fingerprint import compute_fingerprint
 from redbroker.streams.plan.nodes import Node
 from redbroker.streams.plan.plan import Plan
-from redbroker.streams.state.description import Application, Operation, StoredState, SubtopologyDescription
+from redbroker.streams.plan.timing import Timing
+from redbroker.streams.state.description import (
+    Application,
+    Operation,
+    OperationPlan,
+    StoredState,
+    SubtopologyDescription,
+)
 from redbroker.streams.state.values.encodings import detect_encoding
 
 
@@ -16,6 +23,7 @@ def describe_plan(plan: Plan, application_id: str, partition_counts: Mapping[str
     """Return a description of all operations, topics and stores. `partition_counts` has those of the known topics."""
     partition_counts = partition_counts or {}
     origins = _find_origins(plan)
+    timing = Timing(plan.subtopologies)
     parts = []
     for subtopology in plan.subtopologies:
         topics = sorted(source.topic for source in subtopology.sources)
@@ -28,14 +36,14 @@ def describe_plan(plan: Plan, application_id: str, partition_counts: Mapping[str
             topics=topics,
             internal=[topic for topic in topics if topic in plan.internal],
             partitions=max(partition_counts.get(topic, 0) for topic in topics),
-            operations=[_describe_operation(plan, node) for node in subtopology.nodes],
+            operations=[_describe_operation(plan, timing, node) for node in subtopology.nodes],
             stores=stores,
         )
         parts.append(part)
     return Application(id=application_id, parts=parts, orders=plan.types.get_field_orders())
 
 
-def _describe_operation(plan: Plan, node: Node) -> Operation:
+def _describe_operation(plan: Plan, timing: Timing, node: Node) -> Operation:
     """Describe one node, with a hash of the application's functions in it: for a source, of `timestamp=`."""
     if node.parents:
         code = compute_fingerprint(node.make)
@@ -57,7 +65,27 @@ def _describe_operation(plan: Plan, node: Node) -> Operation:
         place=plan.nodes.index(node),
         code=code,
         arguments=arguments,
+        plan=_describe_planned_fields(plan, timing, node),
     )
+
+
+def _describe_planned_fields(plan: Plan, timing: Timing, node: Node) -> OperationPlan:
+    planned = OperationPlan()
+    if node.original is not None and (node.stores or not node.parents):  # the others only compute from such a copy
+        original = node.get_declared()
+        planned.copy_of = original.name if original.parents else str(original.topic)
+    if node.delay is not None:
+        planned.delay_ms = node.delay.min_ms, node.delay.max_ms
+    if node.table_store is not None:
+        planned.delayed_lookups = sorted(node.table_store.delays_ms)
+    if node.parents:
+        return planned
+    source = plan.sources[str(node.topic)]
+    planned.is_awaited = source.is_awaited
+    if source.internal and timing.is_timed_topic(source.topic):
+        senders = timing.get_upstream(timing.sender_by_topic[source.topic])
+        planned.awaits_held_results = any(earlier.delay for sender in senders for earlier in sender.nodes)
+    return planned
 
 
 def _find_origins(plan: Plan) -> dict[Node, set[str]]:

@@ -36,6 +36,26 @@ class Described(BaseModel):
     model_config = ConfigDict(extra="allow")
 
 
+class OperationPlan(Described):
+    """What was planned for one operation, as `redbroker streams describe --plan` shows it. No start depends on it.
+
+    copy_of               the operation or topic whose records it repeats in another subtopology
+    delay_ms              the shortest and the longest time for which it holds results back. For a source: by which its
+                          records are behind the stream time
+    delayed_lookups       the joins for which its store keeps the rows that it replaces
+    is_awaited            for the source of an internal topic: its task waits for the tasks that write the topic
+    awaits_held_results   it also waits for the results that those tasks, or earlier ones, hold back
+    reference             for a source: when it is reference data. `always`, `if loaded later`, or empty for never
+    """
+
+    copy_of: str = ""
+    delay_ms: tuple[int, int] | None = None
+    delayed_lookups: list[str] = []
+    is_awaited: bool = False
+    awaits_held_results: bool = False
+    reference: str = ""
+
+
 class Operation(Described):
     """One operation of a topology, as `describe` shows it.
 
@@ -49,7 +69,8 @@ class Operation(Described):
     named       the name of its first store in the topology, which can differ from the name in Redis
     place       its position in the order in which the application declares its operations
     code        the version of Python, and a hash of its functions
-    arguments   the arguments that `changes.py` compares between two versions of the topology
+    arguments   the arguments that `plan/changes.py` compares between two versions of the topology
+    plan        what was planned for it; None if version 0.9 or an earlier one has described it
     first_grace   its `grace` in ms when its store was new, or when version 0.9 last started, which drops this field
     """
 
@@ -63,6 +84,7 @@ class Operation(Described):
     place: int = 0
     code: str = ""
     arguments: dict[str, Any] = {}
+    plan: OperationPlan | None = None
     first_grace: int | None = None
 
     def __str__(self) -> str:
@@ -93,7 +115,7 @@ class StoredState(Described):
 class StatefulNode(Described):
     """A store, an internal topic, or a join of tables, described so that it can be found in another topology.
 
-    `matching/` compares these descriptions to decide which stored state a changed app continues with.
+    `plan/matching/` compares these descriptions to decide which stored state a changed app continues with.
 
     kind           `store`, `topic`, or `rows` for a join of tables
     stored_as      its name in Redis, which can differ from its `name` in the topology
