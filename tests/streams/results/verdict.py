@@ -73,8 +73,6 @@ def find_warned_steps(program: Program, warnings: list[str]) -> set[str]:
     """Return the steps whose operations or internal topics these warnings name, and all that use their results."""
     # Drawn programs have no results that depend on the order of equal times, so that warning excuses nothing.
     warnings = [warning for warning in warnings if "of a key have the same time" not in warning]
-    # At the end of a drawn program, the time of all partitions moves on. So this warning excuses nothing.
-    warnings = [warning for warning in warnings if "quiet partition stay in their groups" not in warning]
     words = {word.rstrip(".") for warning in warnings for word in re.findall(r"[\w.-]+", warning)}
     if not words:
         return set()
