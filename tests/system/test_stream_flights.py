@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from typing import Any
 
 import pytest
@@ -12,7 +11,6 @@ from tests.streams.flights.feeds import FEEDS, Feed, plan_rounds
 from tests.streams.flights.programs import PROGRAMS, Sources
 from tests.streams.flights.running import START_MS, run_in_memory, run_on_server
 from tests.streams.flights.verdict import Observed, compute_expected, find_faults
-from tests.support.servers import Server
 
 FEEDS_BY_NAME = {str(feed): feed for feed in FEEDS}
 SAMPLE = (
@@ -64,9 +62,9 @@ def test_a_program_gives_the_result_of_its_query(name: str, feed_name: str) -> N
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=mark(name, is_long=name != "seats_per_hour")) for name in PROGRAMS]
 )
-def test_a_backlog_on_a_server_gives_the_result_of_its_query(name: str, valkey_server: Server) -> None:
+def test_a_backlog_on_a_server_gives_the_result_of_its_query(name: str) -> None:
     feed = Feed("backlog", "year", "value", "before")
-    assert asyncio.run(run_on_server(PROGRAMS[name], feed, valkey_server.url)).faults == {}
+    assert run_on_server(PROGRAMS[name], feed).faults == {}
 
 
 def test_a_program_that_loses_flights_is_found() -> None:

@@ -9,7 +9,6 @@ A feed is chosen if it has all words of one item of `--feeds`. It exits with 1 i
 from __future__ import annotations
 
 import argparse
-import asyncio
 import logging
 import sys
 from collections import Counter
@@ -17,7 +16,6 @@ from collections import Counter
 from tests.streams.flights.feeds import FEEDS, Feed
 from tests.streams.flights.programs import PROGRAMS, Program
 from tests.streams.flights.running import Outcome, run_in_memory, run_on_server
-from tests.support.servers import Server
 
 LEGEND = """\
 ok: the result of the query. =N: the same, but N records were late or came before their row, and are counted.
@@ -59,13 +57,6 @@ def parse_feeds(text: str) -> list[Feed]:
     return feeds
 
 
-def run(program: Program, feed: Feed, *, on_server: bool) -> Outcome:
-    if not on_server:
-        return run_in_memory(program, feed)
-    with Server() as server:
-        return asyncio.run(run_on_server(program, feed, server.url))
-
-
 def format_outcome(outcome: Outcome | None) -> str:
     if outcome is None:
         return ""
@@ -85,11 +76,12 @@ def main() -> int:
     feeds = [feed for feed in arguments.feeds if feed.pace == "backlog" or not arguments.server]
     for field in Feed._fields:
         print_line(field, [getattr(feed, field) for feed in feeds])
+    run = run_on_server if arguments.server else run_in_memory
     outcomes = {}
     for program in arguments.programs:
         for feed in feeds:
             if feed.applies_to(program.topics):
-                outcomes[program.name, feed] = run(program, feed, on_server=arguments.server)
+                outcomes[program.name, feed] = run(program, feed)
         print_line(program.name, [format_outcome(outcomes.get((program.name, feed))) for feed in feeds])
     print(LEGEND)
     fault_counts = Counter()

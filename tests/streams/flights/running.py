@@ -24,6 +24,7 @@ from tests.streams.flights.programs import Program, Sources
 from tests.streams.flights.verdict import Expected, Observed, Rows, compute_expected, count_rows, find_faults
 from tests.streams.results.reading import run_on_virtual_time
 from tests.streams.results.verdict import collect_warnings, describe_error
+from tests.support.servers import Server
 
 START = datetime.fromisoformat("2026-02-05T00:00-05:00")
 START_MS = int(START.timestamp() * 1000)
@@ -161,24 +162,28 @@ def set_wall_clock(now_ms: int) -> None:
 # --- on a server -----------------------------------------------------------------------------------------------------
 
 
-async def run_on_server(program: Program, feed: Feed, url: str) -> Outcome:
-    """Run a program with a backlog, under a key prefix of its own."""
+def run_on_server(program: Program, feed: Feed) -> Outcome:
+    """Run a program with a backlog, on a new server."""
     assert feed.pace == "backlog", "a live feed would take days"
     trial = Trial(program, feed, time.time_ns() // 1_000_000)
-    key_prefix = f"{program.name}-{feed}"
-    async with RedBroker(url, key_prefix=key_prefix) as writer:
-        for topic in program.topics:
+    with Server() as server:
+        return Outcome(trial.expected, asyncio.run(run_backlog(trial, server.url)))
+
+
+async def run_backlog(trial: Trial, url: str) -> dict[str, str]:
+    async with RedBroker(url) as writer:
+        for topic in trial.program.topics:
             is_table = topic in ("weather", *REFERENCE_TOPICS)
             configs = {"cleanup.policy": "compact"} if is_table else {"retention.ms": "-1"}
             await writer.connection.engine.topics.create(topic, PARTITIONS, configs)
         for records in trial.rounds.values():
             await trial.write(writer, records)
-    app = RedBroker(url, application_id="flights", key_prefix=key_prefix)
+    app = RedBroker(url, application_id="flights")
     trial.declare(app)
     with collect_warnings() as warnings:
         async with app:
             await wait_for_results(trial, app)
-            return Outcome(trial.expected, await trial.judge(app, warnings))
+            return await trial.judge(app, warnings)
 
 
 async def wait_for_results(trial: Trial, app: RedBroker) -> None:
