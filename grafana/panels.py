@@ -702,7 +702,14 @@ DASHBOARDS: dict[str, list[Panel]] = {
                 )
             },
         ),
-        Chart("Late records", "short", {"{{operation}}": rate("redbroker_streams_late_total", "operation", STREAMS)}),
+        Chart(
+            "Late and unmatched records",
+            "short",
+            {
+                "{{operation}} late": rate("redbroker_streams_late_total", "operation", STREAMS),
+                "{{operation}} unmatched": rate("redbroker_streams_unmatched_total", "operation", STREAMS),
+            },
+        ),
         Chart(
             "Skipped records and dead letters",
             "short",

@@ -87,7 +87,7 @@ def render(application: Application, state: SnapshotWithStores) -> RenderableTyp
     lines: list[RenderableType] = [_format_headline(application.id, state)]
     if task_rows:
         lines += ["", *str(application).splitlines()]
-    for rows in (task_rows, store_rows, state["dropped"]):
+    for rows in (task_rows, store_rows, state["dropped"], state.get("joins")):
         if rows:
             lines += ["", build_table(rows)]
     return Lines(*lines)
@@ -108,6 +108,8 @@ def _format_headline(application_id: str, state: ApplicationSnapshot) -> str:
         f"lag {format_count(state['lag'], 'record')}",
         late_records,
     ]
+    if unmatched_count := state.get("unmatched"):  # an older server sends none
+        parts.append(f"{format_count(unmatched_count, 'record')} without a row")
     parts += [f"{topic} is deleted" for topic in state["missing_topics"]]
     return "  ".join(parts)
 

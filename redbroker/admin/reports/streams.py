@@ -58,6 +58,13 @@ class DroppedRow(TypedDict):
     dead: int
 
 
+class UnmatchedRow(TypedDict):
+    """The records of one join that have found no row, over all tasks. Processes up to version 0.9 count none."""
+
+    join: str
+    unmatched: int
+
+
 class ApplicationSnapshot(TypedDict):
     """The current state of a stream application."""
 
@@ -75,6 +82,9 @@ class ApplicationSnapshot(TypedDict):
     """Each `SubtopologyDescription` as JSON, without the `FIELDS_ONLY_FOR_DEPLOYS` of its operations."""
     tasks: list[TaskRow]
     dropped: list[DroppedRow]
+    unmatched: int
+    """How many records have found no row in a join with a table."""
+    joins: list[UnmatchedRow]
 
 
 class _StoredTask(NamedTuple):
@@ -97,12 +107,13 @@ class _StoredTask(NamedTuple):
 async def snapshot(engine: Engine, application: Application) -> ApplicationSnapshot:
     """Load the current state of a stream application. The cost does not depend on the size of its stores."""
     from redbroker.engine.groups.group_types import find_partition_owners
-    from redbroker.streams.run.counts import read_dropped
+    from redbroker.streams.run.counts import read_dropped, read_unmatched
 
     group = await engine.groups.get(application.id)
     owners = find_partition_owners(group) if group else {}
     task_rows = []
     dropped = DroppedCounts()
+    unmatched = Counter[str]()
     # Processes of version 0.7 do not count dropped records. So the counts are unknown if one of them is a task's latest
     # owner, and incomplete if one of them was an earlier owner, which the field `uncounted` shows.
     knows_dropped = True
@@ -111,6 +122,7 @@ async def snapshot(engine: Engine, application: Application) -> ApplicationSnaps
         for task in await _load_tasks(engine, application, subtopology):
             dropped_by_task = read_dropped(task.fields["dropped"])
             dropped += dropped_by_task
+            unmatched += read_unmatched(task.fields["unmatched"])
             task_rows.append(_build_task_row(subtopology, task, dropped_by_task, owners))
             if subtopology.operations and not task.is_counting:
                 knows_dropped = False
@@ -129,6 +141,8 @@ async def snapshot(engine: Engine, application: Application) -> ApplicationSnaps
         "subtopologies": [subtopology.model_dump(exclude=hidden_fields) for subtopology in application.parts],
         "tasks": task_rows,
         "dropped": _build_dropped_rows(dropped) if knows_dropped else [],
+        "unmatched": unmatched.total(),
+        "joins": [{"join": join, "unmatched": count} for join, count in sorted(unmatched.items())],
     }
 
 
@@ -186,7 +200,7 @@ async def _load_tasks(
 
     sources = [operation for operation in subtopology.operations if operation.operation == "source"]
     topics = sorted(source.topic for source in sources if source.topic)
-    field_names = ["owner", "seen", "epoch", "counting", "uncounted", "dropped"]
+    field_names = ["owner", "seen", "epoch", "counting", "uncounted", "dropped", "unmatched"]
     field_names += [f"in {topic}" for topic in topics]  # the next offset in each topic
     prefix = engine.settings.key_prefix
     tasks = []

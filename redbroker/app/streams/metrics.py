@@ -13,6 +13,7 @@ OPERATION_COUNTERS = {
     "late": "Records that were too late for a window.",
     "out_of_order": "Delayed results that process, to_table or ttl got after later ones, and records older than a ttl.",
     "skipped": "Records that were skipped: without a key, or wrong.",
+    "unmatched": "Records that have found no row in a join with a table.",
     "dead": "Records given up as dead letters. They count before their task commits.",
 }
 APPLICATION_GAUGES = {

@@ -197,7 +197,7 @@ class StreamRunner(Runner, RebalanceListener):
             for node in subtopology.nodes:
                 operations[node.name] = {
                     event: self._counts[node.name, event]
-                    for event in ("records", "late", "out_of_order", "skipped", "dead")
+                    for event in ("records", "late", "out_of_order", "skipped", "dead", "unmatched")
                 }
         return {
             "application": self.application_id,

@@ -608,6 +608,7 @@ class Stream(Flow[K, V]):
                 rows=rows.view(task),
                 joiner=task.left_out.wrap_joiner(label, joiner),
                 stores=list_table_stores(task.plan.get_node(label).parents[1]),
+                key=rows._key,
                 missed=MissedChanges(task, label, rows._key, describe_lookup(task.plan, task.plan.get_node(label))),
             ),
             name=label,

@@ -703,6 +703,9 @@ def add_stored_table(
         return operator
 
     def make_view(task: TaskContext) -> View:
+        return task.references.wrap_view(task.plan.get_node(store), make_plain_view(task))
+
+    def make_plain_view(task: TaskContext) -> View:
         rows = task.state.get_store(store)
         if delays_ms := _get_lookup_delays_ms(task, store):
             return ReplacingView(rows, key, value, visible_ms, task.state.get_replaced_rows(store, delays_ms))

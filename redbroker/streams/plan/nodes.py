@@ -102,6 +102,7 @@ class Node(Freezable):
     is_table        whether its results are a table
     is_derived      whether it is a table without a store, whose rows are computed from those of its only parent
     is_added        planned: whether it belongs to a copy, so that the application has not declared it
+    has_only_rows   planned: whether all its records are rows that can be reference data: see `references.py`
     original        planned: the node for which it stands in, if it is a copy
     """
 
@@ -127,6 +128,7 @@ class Node(Freezable):
     is_table: bool = False
     is_derived: bool = False
     is_added: bool = False
+    has_only_rows: bool = False
     original: Node | None = None
 
     def get_underived(self) -> Node:
@@ -169,6 +171,14 @@ class Node(Freezable):
         return "name" if self.format is None else "store"
 
 
+class Reference(NamedTuple):
+    """The topics of the application from which a source has its rows, and those with the events that join them."""
+
+    row_topics: tuple[str, ...]
+    event_topics: tuple[str, ...]
+    events_have_timestamp: bool
+
+
 class InternalTopic(NamedTuple):
     """A topic that connects two subtopologies.
 
@@ -191,6 +201,7 @@ class Source(Freezable):
     depends_on_order  planned: whether that is so even if the record is not late
     meets_own_keys    planned: whether its records meet those that the app has partitioned
     priority          planned: among records with the same time, the higher one comes first
+    reference         planned: set if it has rows that can be reference data for the events of its task
     on_failure, dlq   what happens to a record that cannot be processed, see `RedBroker.stream`
     is_global         whether it feeds a global table. Joins wait until that table is complete, so their own tasks must
                       not read the topic
@@ -208,6 +219,7 @@ class Source(Freezable):
     depends_on_time: bool = False
     depends_on_order: bool = False
     meets_own_keys: bool = False
+    reference: Reference | None = None
     on_failure: OnFailure = "raise"
     dlq: str | None = None
     is_global: bool = False
@@ -245,6 +257,11 @@ class Subtopology:
     nodes: tuple[Node, ...]
     stored_as: dict[str, str]  # the names of its stores in Redis
     plan: Plan = field(repr=False)  # of which it is a part
+
+    @property
+    def has_only_rows(self) -> bool:
+        """Whether it has no events, so that its time is that of rows which can be reference data."""
+        return all(source.node.has_only_rows for source in self.sources)
 
     def reaches_windows(self, source: Source) -> bool:
         """Return whether the records of a source reach windows or a join of streams without passing another store."""

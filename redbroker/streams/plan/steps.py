@@ -19,6 +19,7 @@ from redbroker.streams.plan.layout.cutting import cut_cycles
 from redbroker.streams.plan.layout.expiry_order import mark_timed_expiries
 from redbroker.streams.plan.lookups import keep_rows_for_delayed_lookups, mark_timed_lookups, put_tables_first
 from redbroker.streams.plan.plan import Plan
+from redbroker.streams.plan.references import mark_references
 from redbroker.streams.plan.stored_layout import find_stored_layout
 from redbroker.streams.plan.timing import mark_awaited_topics, mark_time_dependence, mark_window_feeders
 from redbroker.streams.state.description import Application
@@ -33,6 +34,7 @@ STEPS: tuple[Callable[[Plan], Plan], ...] = (
     plan_source_delays,
     mark_time_dependence,
     mark_met_sources,
+    mark_references,
 )
 """The steps that add facts, once it is certain which task has each operation."""
 

@@ -12,6 +12,7 @@ if TYPE_CHECKING:
     from redbroker.streams.run.batch_size import BatchSize
     from redbroker.streams.run.counts import Counts
     from redbroker.streams.run.outputs.outputs import Outputs
+    from redbroker.streams.run.tasks.references import References
     from redbroker.streams.state.stores.task_state import TaskState
     from redbroker.streams.state.stream_time import StreamTime
 
@@ -41,6 +42,7 @@ class TaskContext(Protocol):
     application_id: str
     state: TaskState
     reads: StateReads
+    references: References
     batch: BatchSize
     clock_ms: int
     counts: Counts

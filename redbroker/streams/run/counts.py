@@ -28,6 +28,11 @@ def read_dropped(stored: bytes | None) -> Counter[tuple[str, str]]:
     return Counter({(operation, event): count for operation, event, count, *_ in rows})
 
 
+def read_unmatched(stored: bytes | None) -> Counter[str]:
+    """Decode the field `unmatched` of a stored task: how many records have found no row, by join."""
+    return Counter(orjson.loads(stored or b"{}"))
+
+
 class Counts:
     """Counts the records of one task by (name of the operation, event). The tasks of a process share `total`.
 
@@ -36,6 +41,8 @@ class Counts:
 
     records        the operation has processed a record
     late           a record was too late for one of its windows
+    unmatched      a record has found no row in a join. `matched` is the opposite, for joins of a stream
+    explained      a warning has said why nearly no record of a join finds a row
     out_of_order   a record was processed after later ones, and that can have changed a result
     skipped        a record has no key, or no value, or it cannot be processed
     dead           a record cannot be processed, and is a dead letter now
@@ -46,21 +53,28 @@ class Counts:
         self._batch_counts: Counter[tuple[str, str]] = Counter()
         self._dropped: Counter[tuple[str, str]] = Counter()  # includes what earlier owners of the task have dropped
         self._task_key = b""
+        self._unmatched: Counter[str] = Counter()  # by join, also with those of earlier owners
+        self._has_unsaved_unmatched = False
         self._has_unsaved_dropped = False
         self._warnings: dict[Hashable, Finding] = {}  # of the batch
         self._logs: dict[str, RateLimitedLog] = {}
 
-    def begin(self, task_key: bytes, dropped: bytes | None) -> None:
+    def begin(self, task_key: bytes, dropped: bytes | None, unmatched: bytes | None = None) -> None:
         """Continue with the counts of dropped records that the task's last commit has stored.
 
-        `task_key` is the key of the task's hash in Redis, and `dropped` is the value of its field "dropped".
+        `task_key` is the key of the task's hash in Redis, and the other arguments are the values of its fields.
         """
         self._task_key = task_key
         self._dropped = read_dropped(dropped)
+        self._unmatched = read_unmatched(unmatched)
 
     def add(self, operation: str, event: str, count: int = 1) -> None:
         """Count records of the current batch. They are added to `total` only if the batch succeeds."""
         self._batch_counts[operation, event] += count
+
+    def get_total(self, operation: str, event: str) -> int:
+        """Return a count of the whole process, with the current batch of this task."""
+        return self.total[operation, event] + self._batch_counts[operation, event]
 
     def warn(self, category: Hashable, finding: Finding) -> None:
         """Keep a warning until the current batch has succeeded, and log it then.
@@ -93,6 +107,9 @@ class Counts:
             if count and event in DROPPED:
                 self._dropped[operation, event] += count
                 self._has_unsaved_dropped = True
+            elif count and event == "unmatched":
+                self._unmatched[operation] += count
+                self._has_unsaved_unmatched = True
         for category, finding in self._warnings.items():
             finding.log_limited(self._logs, category)
         self._batch_counts.clear()
@@ -104,11 +121,14 @@ class Counts:
         self._warnings.clear()
 
     def save(self, changes: Changes) -> None:
-        """Add the counts of dropped records to a commit, if they have changed since the last one."""
+        """Add the counts of dropped and unmatched records to a commit, if they have changed since the last one."""
         if self._has_unsaved_dropped:
             rows = [(operation, event, count) for (operation, event), count in self._dropped.items()]
             changes.add("HSET", self._task_key, ["dropped", orjson.dumps(rows)], step=2)
             self._has_unsaved_dropped = False
+        if self._has_unsaved_unmatched:
+            changes.add("HSET", self._task_key, ["unmatched", orjson.dumps(self._unmatched)], step=2)
+            self._has_unsaved_unmatched = False
 
     def saved(self) -> None:
         """Count a commit that Redis has stored."""

@@ -23,6 +23,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.resent_header import CORRECTED_HEADER, RESENT_HEADER
@@ -33,6 +34,7 @@ from redbroker.streams.state.silence import Silence
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.streams.state.records import Headers
+    from redbroker.streams.state.reference_data import RowLimit
 
 
 STREAM_TIME_HEADER = "rb-now"
@@ -78,6 +80,7 @@ class Limit(NamedTuple):
     ends         the end offset of each internal topic at that moment, in this task's partition
     latest_ms    the latest time that this task had read or seen before that moment; -1 if there is none
     held         the results that they held back
+    rows         the limits of topics with reference data: see `run/tasks/row_limits.py`
     """
 
     slowest_ms: float
@@ -85,6 +88,7 @@ class Limit(NamedTuple):
     ends: Mapping[str, int]
     latest_ms: int = -1
     held: Held = Held()
+    rows: Mapping[str, RowLimit] = MappingProxyType({})
 
 
 class StreamTime:
@@ -113,6 +117,7 @@ class StreamTime:
         self.limit_ms = self.now_ms if internal else math.inf
         self.held_ms = math.inf
         self.held_upstream = Held()
+        self.row_limits: dict[str, RowLimit] = {}  # the `rows` of the last limit
         self.wanted_ms = -1
         self.released_ms: float = -1  # records before this time did not wait for tasks upstream: there were too many
         self._arrival_clock_ms = 0  # the clock when the last records arrived
@@ -238,6 +243,7 @@ class StreamTime:
         # If these then advance and have nothing more to process, our time can follow although `limit_ms` stays.
         is_upstream_later = limit.slowest_ms == math.inf and limit.fastest_ms > self.fastest_upstream_ms
         is_limit_later = self._compute_limit_ms(limit) > self.limit_ms
+        is_limit_later |= limit.rows != self.row_limits
         must_ask = limit.latest_ms >= limit.held.release_ms and limit.latest_ms > self.wanted_ms
         if must_ask:
             self.wanted_ms = limit.latest_ms
@@ -259,6 +265,7 @@ class StreamTime:
         self.fastest_upstream_ms = max(self.fastest_upstream_ms, limit.fastest_ms)
         self.limit_ms = max(self.limit_ms, self._compute_limit_ms(limit))
         self.held_upstream = limit.held
+        self.row_limits = dict(limit.rows)
         self._pending_limit = None
 
     def _compute_limit_ms(self, limit: Limit) -> float:

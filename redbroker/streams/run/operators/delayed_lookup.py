@@ -44,6 +44,7 @@ class DelayedLookup(TableLookup):
         grace_ms: int,
         stores: Sequence[TableStore],
         missed: MissedChanges,
+        key: Serde,
     ) -> None:
         super().__init__(
             task,
@@ -55,6 +56,7 @@ class DelayedLookup(TableLookup):
             stores=stores,
             grace_ms=grace_ms,
             missed=missed,
+            key=key,
         )
         self._time = task.time
         self._store = task.state.get_store(name)

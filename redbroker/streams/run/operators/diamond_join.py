@@ -93,6 +93,8 @@ class DiamondJoin(TableJoin):
                 continue
             other_rows = await other_view.look_up_with_times(lookups.select_at(indexes))
             for index, other_row in zip(indexes, other_rows, strict=True):
+                if other_row is None and ports[index] == "left" and changes.values[index] is not None:
+                    self.count_unmatched(1)
                 results[index] = self._join_one(changes, index, other_row, is_left=ports[index] == "left")
 
         ordered_results = [results[index] for index in sorted(results)]

@@ -241,6 +241,7 @@ class Referenced(Operator):
     ) -> None:
         super().__init__()
         self._is_looked_up = is_looked_up
+        self.count_unmatched: Callable[[int], None] = lambda count: None  # set by `Pipeline`
         self._references = task.state.get_references(store)
         self._waiting = task.state.get_store(f"{store}-waiting")
         self._key_check = KeyFormCheck(store, key)
@@ -268,6 +269,8 @@ class Referenced(Operator):
             if field is not None:
                 put_reference(field, ROW_PARTITION.pack(partition) + subscriber_key, None if is_deletion else digest)
                 row = self._view.get(foreign_key)
+                if row is None and not is_deletion:
+                    self.count_unmatched(1)
             lacks_required_row = instruction == Instruction.RESPOND_IF_FOUND and row is None
             if instruction == Instruction.DELETE_SILENTLY:
                 continue

@@ -41,10 +41,13 @@ class Sink(Operator):
     `ahead_ms` is how far the time of a record can be ahead of records that are sent later. For example, an outer join
     sends pairs at once, and records without a partner only after its window. The stream time for the reader is reduced
     by this much. Otherwise the early records would close the windows that the later ones need.
+
+    `sends_rows` says that the records are rows which may not have moved the stream time. They keep their own times.
     """
 
     keeps_order = True
     ahead_ms = 0
+    sends_rows = False
 
     def __init__(self, task: TaskContext, topic: str, key: Serde, value: Serde, *, internal: bool = False) -> None:
         super().__init__()
@@ -87,6 +90,8 @@ class Sink(Operator):
         The sort time decides in which order the reading task takes the records. The stream time decides which of its
         windows close. It is reduced by `ahead_ms`, so that windows stay open for results that this task sends later.
         """
+        if self.sends_rows:
+            records = records._replace(now_ms=list(map(max, records.now_ms, records.times_ms)))
         sort_times_ms = records.now_ms
         if self.keeps_order:
             sort_times_ms = self._outputs.assign_sort_times(self.topic, records.now_ms)

@@ -39,12 +39,17 @@ class TableJoin(Operator):
     def __init__(self, left: View, right: View, joiner: RowJoiner) -> None:
         super().__init__()
         self.views = [left, right]
+        self.count_unmatched: Callable[[int], None] = lambda count: None  # set by `Pipeline`
         self._joiner = joiner
 
     async def left(self, records: Records) -> None:
         """Join changes of the left table with the rows of the right one."""
         _, right_view = self.views
-        await self._join_changes(records, right_view, self._joiner.join, keeps_unmatched=self._joiner.keeps_left)
+        rows = await right_view.look_up_with_times(records)
+        if None in rows:
+            pairs = zip(records.values, rows, strict=True)
+            self.count_unmatched(sum(value is not None and row is None for value, row in pairs))
+        await self._join_changes(records, rows, self._joiner.join, keeps_unmatched=self._joiner.keeps_left)
 
     async def right(self, records: Records) -> None:
         """Join changes of the right table with the rows of the left one."""
@@ -52,13 +57,17 @@ class TableJoin(Operator):
         join = self._joiner.join
         await self._join_changes(
             records,
-            left_view,
+            await left_view.look_up_with_times(records),
             lambda key, right, left: join(key, left, right),
             keeps_unmatched=self._joiner.keeps_right,
         )
 
     async def _join_changes(
-        self, records: Records, other_view: View, join: Callable[[Any, Any, Any], Any], keeps_unmatched: bool
+        self,
+        records: Records,
+        other_rows: list[TimedValue | None],
+        join: Callable[[Any, Any, Any], Any],
+        keeps_unmatched: bool,
     ) -> None:
         """Join the new and the old row of each change with the current row of the other table, and forward the changes.
 
@@ -74,7 +83,7 @@ class TableJoin(Operator):
             records.values,
             records.old,
             records.times_ms,
-            await other_view.look_up_with_times(records),
+            other_rows,
             strict=True,
         ):
             has_own_row = new_row is not None or old_row is not None

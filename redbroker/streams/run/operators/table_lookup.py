@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
-from itertools import compress
-from operator import lt, or_
+from itertools import compress, repeat
+from operator import is_, lt, or_
 from typing import TYPE_CHECKING, Any
 
 from redbroker.streams.advice.times import ROW_NOT_KEPT
 from redbroker.streams.run.functions import call_for_each_row
 from redbroker.streams.run.operator import Operator
 from redbroker.streams.run.operators.late import count_late
+from redbroker.streams.run.operators.unmatched import UnmatchedWatch
+from redbroker.streams.run.tasks.references import ReferenceView
 from redbroker.streams.state.timestamps import format_time
 
 if TYPE_CHECKING:
@@ -20,6 +23,7 @@ if TYPE_CHECKING:
     from redbroker.streams.run.context import TaskContext
     from redbroker.streams.state.records import Records
     from redbroker.streams.state.stores.view import RowLookup
+    from redbroker.streams.state.values.serdes import Serde
 
 
 class TableLookup(Operator):
@@ -30,6 +34,7 @@ class TableLookup(Operator):
     stores         those from which the rows are read or computed. A global table has none here
     grace_ms       how long records wait before they get here
     missed         warns of changes that records have missed. None for a global table
+    key            the serde of the keys. None for a global table, which checks the keys itself
     """
 
     def __init__(
@@ -44,6 +49,7 @@ class TableLookup(Operator):
         stores: Sequence[TableStore] = (),
         grace_ms: int | None = None,
         missed: MissedChanges | None = None,
+        key: Serde | None = None,
     ) -> None:
         super().__init__()
         self._task = task
@@ -53,7 +59,12 @@ class TableLookup(Operator):
         self._joiner = joiner
         self._is_left_join = is_left_join
         self._needs_key = needs_key
-        self.store_views = [store.view(task) for store in stores]
+        views = [store.view(task) for store in stores]
+        self.store_views = [view.with_event_times_only() if isinstance(view, ReferenceView) else view for view in views]
+        references = [view for view in views if isinstance(view, ReferenceView)]
+        self._tables = [table for view in references for table in view.tables]  # those that can be reference data
+        self._reads_only_references = bool(views) and len(references) == len(views)
+        self._unmatched = None if key is None else UnmatchedWatch(task, name, key, is_left_join=is_left_join)
         self._horizons = [view.horizon for view in self.store_views if view.horizon and view.horizon.follows(name)]
         self._has_warned = False
         # A change that is so far behind the stream time can be late.
@@ -84,10 +95,12 @@ class TableLookup(Operator):
         """
         records = self._counts.skip_incomplete(self._name, records, needs_key=self._needs_key, needs_value=True)
         rows = await self.rows.look_up(records)
-        await self._count_late(records)
+        self._count_unmatched(records, rows)
+        checked = self._add_row_times(records) if self._tables else records
+        await self._count_late(checked)
         if self.missed is not None:
             self.missed.note_records(records)
-            self._check_missing_rows(self.missed, records, rows)
+            self._check_missing_rows(self.missed, checked, rows)
         if self._has_versions and records.keys:
             # A record from the future must not make all changes late.
             latest_ms = min(max(records.times_ms), max(records.now_ms))
@@ -100,12 +113,44 @@ class TableLookup(Operator):
             rows = list(compress(rows, has_row))
         await self.forward(records.with_values(call_for_each_row(self._joiner, records.keys, records.values, rows)))
 
+    @property
+    def next_due_clock_ms(self) -> float:
+        """When to look for the reason why nearly no record finds a row."""
+        return math.inf if self._unmatched is None else self._unmatched.due_clock_ms
+
+    async def advance_by_clock(self) -> bool:
+        """Look for that reason, if it is time. Return False, because no work is left."""
+        if self._unmatched is not None and self._unmatched.due_clock_ms <= self._task.clock_ms:
+            await self._unmatched.check()
+        return False
+
+    def _count_unmatched(self, records: Records, rows: Sequence[Any]) -> None:
+        """Count the records with and without a row."""
+        unmatched_count = sum(map(is_, rows, repeat(None)))
+        self._counts.add(self._name, "matched", len(rows) - unmatched_count)
+        if unmatched_count:
+            self._counts.add(self._name, "unmatched", unmatched_count)
+            if self._unmatched is not None and unmatched_count == len(rows):
+                self._unmatched.note(records)
+
+    def _add_row_times(self, records: Records) -> Records:
+        """Return the records with the stream times that they would have if all rows with event times had moved it."""
+        dated_ms = max(-1 if table.is_loaded_later else table.dated_ms for table in self._tables)
+        if dated_ms <= min(records.now_ms, default=dated_ms):
+            return records
+        return records._replace(now_ms=[max(now_ms, dated_ms) for now_ms in records.now_ms])
+
     def _check_missing_rows(self, missed: MissedChanges, records: Records, rows: Sequence[Any]) -> None:
         """Warn if a record has got no row because the table has not kept it."""
         may_be_deleted = not self._knows_deleted_rows and records.times_ms != records.now_ms
         if not may_be_deleted and not missed.reads_windows:
             return
         records = records.select_where([row is None for row in rows])
+        if self._reads_only_references:  # only a row with an event time can have been deleted too early
+            has_event_time = [table.has_event_time for table in self._tables]
+            records = records.select_where(
+                [any(has(time_ms) for has in has_event_time) for time_ms in records.times_ms]
+            )
         missed.check_closed(records)
         for horizon in self._horizons:  # the table keeps deleted rows for all others
             records = records.select_where(list(map(horizon.is_overdue, records.times_ms, records.now_ms)))

@@ -50,6 +50,11 @@ class TimestampGuard:
         self._is_shared = is_shared
         self._all_wrong_since_ms: int | None = None  # all records that were written since then had a wrong time
 
+    @property
+    def clock_ms(self) -> int:
+        """The time of the clock."""
+        return self._now_ms()
+
     def check(self, times_ms: Sequence[int]) -> None:
         """Raise ValueError if one of these record times is negative, or more than `after_max_ms` ahead of the clock."""
         if min(times_ms) < 0:

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from redbroker.streams.plan.nodes import Source
     from redbroker.streams.run.tasks.clocks import TimestampGuard
     from redbroker.streams.run.tasks.inputs import Input, Run
+    from redbroker.streams.run.tasks.references import JudgedTable
     from redbroker.streams.state.stream_time import StreamTime
 
 
@@ -54,7 +55,7 @@ def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, o
         headers += columns.headers
     guard.check(times_ms)
     first_input, raw_records = runs[0]
-    segments = [(first_input.source.internal, len(keys))]  # consecutive records: whether internal, and how many
+    segments = [(_get_time_rule(first_input), len(keys))]  # consecutive records with one rule, and how many
     if len(runs) > 1:  # from here on, the columns are in the order of time, and not in that of `runs`
         indexes = _compute_time_order(runs, order)
         all_records = [record for _, records in runs for record in records]
@@ -65,16 +66,19 @@ def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, o
         headers = [headers[index] for index in indexes]
         if untimed:
             untimed = {position for position, index in enumerate(indexes) if index in untimed}
-        groups = groupby(task_input.source.internal for task_input in order)
-        segments = [(is_internal, len(list(group))) for is_internal, group in groups]
+        rules = {task_input: _get_time_rule(task_input) for task_input, _ in runs}
+        segments = [(rule, len(list(group))) for rule, group in groupby(order, rules.__getitem__)]
     if untimed:
-        _assign_stream_times(times_ms, untimed, time.seen_ms)
+        _assign_stream_times(times_ms, untimed, time.seen_ms, order)
         guard.warn_of_untimed(raw_records[min(untimed)], runs)
     now_ms: list[int] = []
-    for is_internal, count in segments:
+    for (is_internal, table), count in segments:
         start = len(now_ms)  # the earlier segments have their stream times already
         span = slice(start, start + count)
-        if is_internal:
+        if table is not None:
+            table.note_rows(times_ms[span], guard.clock_ms)
+            now_ms += [max(0, time.seen_ms)] * count
+        elif is_internal:
             now_ms += time.observe_internal_records(times_ms[span], headers[span])
         else:
             effective_ms = guard.compute_effective_times(runs, raw_records[span], times_ms[span], time.seen_ms)
@@ -82,14 +86,20 @@ def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, o
     return Records(keys, values, times_ms, remove_internal_headers(headers), now_ms)
 
 
-def _assign_stream_times(times_ms: list[int], untimed: set[int], seen_ms: int) -> None:
+def _get_time_rule(task_input: Input) -> tuple[bool, JudgedTable | None]:
+    """Return whether an input is an internal topic, and its table if its rows do not move the stream time."""
+    return task_input.source.internal, None if task_input.moves_time else task_input.table
+
+
+def _assign_stream_times(times_ms: list[int], untimed: set[int], seen_ms: int, order: Sequence[Input]) -> None:
     """Set the times at the indexes `untimed` to the latest time before them, beginning with the stream time.
 
     So a deletion is never late, is never before the row that it deletes, and moves no time.
     """
     latest_ms = seen_ms
     for index, time_ms in enumerate(times_ms):
-        latest_ms = max(latest_ms, time_ms)
+        if order[index].moves_time:
+            latest_ms = max(latest_ms, time_ms)
         if index in untimed:
             times_ms[index] = latest_ms
 

@@ -27,6 +27,7 @@ from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.streams.state.reference_data import RowLimit
 from redbroker.streams.state.timestamps import convert_to_epoch_ms
 from redbroker.streams.state.values.any_value import decode_value
 
@@ -34,6 +35,7 @@ if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.streams.plan.nodes import Source
     from redbroker.streams.run.operator import Operator
+    from redbroker.streams.run.tasks.references import JudgedTable
     from redbroker.streams.state.stream_time import StreamTime
 
 
@@ -48,6 +50,17 @@ Then the first half does not wait any longer.
 """
 Run = tuple["Input", Sequence["ConsumerRecord"]]
 """Some records of one topic, which come one after another."""
+
+
+def read_time_ms(source: Source, record: ConsumerRecord) -> int:
+    """Return the timestamp of a record, or what `timestamp=` finds in its value; -1 if that fails."""
+    if source.timestamp is None:
+        return record.timestamp_ms
+    try:
+        value = decode_value(source.value, record.value, record.headers)
+        return convert_to_epoch_ms([source.timestamp(value)])[0]
+    except Exception:
+        return -1
 
 
 class Interleaved(list[Run]):
@@ -75,6 +88,7 @@ class Input:
     operator     receives the records
     one_by_one   each record goes through all operators before the next one (`Subtopology.is_one_by_one`)
     rank         decides which of two records with equal timestamps comes first: by `Source.precedence`, then by topic
+    table        set by the task if its records are rows that can be reference data
     turn_times   returns the times by which some next records take turns with those of other topics. The task sets it to
                  `TimestampGuard.iter_turn_times`
     """
@@ -88,6 +102,7 @@ class Input:
         "operator",
         "rank",
         "source",
+        "table",
         "turn_times",
     )
 
@@ -97,6 +112,7 @@ class Input:
         self.offset = offset
         self.last_taken: ConsumerRecord | None = None
         self.one_by_one = one_by_one
+        self.table: JudgedTable | None = None
         self._records: deque[ConsumerRecord] = deque()
         self._in_progress: Sequence[ConsumerRecord] = ()  # taken, and not done
         self.turn_times: Callable[[Iterable[ConsumerRecord]], Iterator[int]] = partial(map, self.get_time_ms)
@@ -104,6 +120,11 @@ class Input:
 
     def __len__(self) -> int:
         return len(self._records)
+
+    @property
+    def moves_time(self) -> bool:
+        """Whether its records move the stream time. Rows of reference data do not."""
+        return self.table is None or self.table.moves_time
 
     @property
     def is_full(self) -> bool:
@@ -134,11 +155,7 @@ class Input:
         """
         if self.source.timestamp is None:
             return record.timestamp_ms
-        try:
-            value = decode_value(self.source.value, record.value, record.headers)
-            return convert_to_epoch_ms([self.source.timestamp(value)])[0]
-        except Exception:
-            return -1
+        return read_time_ms(self.source, record)
 
     def add(self, records: Sequence[ConsumerRecord]) -> None:
         """Add records that were read."""
@@ -268,12 +285,14 @@ class Inputs:
         self._time = time
         self._clock = clock
         self._has_awaited_topic = any(task_input.source.is_awaited for task_input in inputs)
+        self._references = [task_input for task_input in inputs if task_input.source.reference is not None]
         self._depends_on_order = any(task_input.source.depends_on_order for task_input in inputs)
         depends_on_time = any(task_input.source.depends_on_time for task_input in inputs)
         self.confirms_ends = depends_on_time and len(inputs) > 1 and not self._has_awaited_topic
         self._confirmed_counts = Counter[Input]()  # how many waiting records were read before `known_ends`
         self.live_until_ms = -1
         self.checkpoint: tuple[float, int] = (-math.inf, -1)
+        self.row_checkpoint: tuple[float, int] = (-math.inf, -1)  # the same, for rows that move no time
 
     def __len__(self) -> int:
         return sum(map(len, self.by_topic.values()))
@@ -346,7 +365,8 @@ class Inputs:
     @property
     def latest_ms(self) -> int:
         """The latest time of the waiting records, which is an estimate for unsorted topics; -1 if there is none."""
-        return max((task_input.get_latest_ms() for task_input in self._get_non_empty()), default=-1)
+        timed_inputs = [task_input for task_input in self._get_non_empty() if task_input.moves_time]
+        return max((task_input.get_latest_ms() for task_input in timed_inputs), default=-1)
 
     def list_first_records(self) -> list[ConsumerRecord]:
         """Return the next record of each topic that has waiting records."""
@@ -367,10 +387,13 @@ class Inputs:
             return (only, only.take(max_count, until_ms=math.inf)) if len(only) else None
         if self._must_read or not len(self):
             return None
+        if self._references and (rows := self._take_loaded_rows(max_count)):
+            return rows
         candidates = [(task_input.get_first_ms(), task_input.rank, task_input) for task_input in self._get_non_empty()]
         candidates.sort(key=itemgetter(0, 1))  # by time; `rank` decides between equal times
         time_ms, rank, earliest = candidates[0]
         until_ms = self._compute_until_ms(time_ms) if self._has_awaited_topic else math.inf
+        until_ms = max(until_ms, self._get_row_limit_ms(earliest) - 1)
         if time_ms > until_ms:
             return None
         if len(candidates) > 1:
@@ -378,6 +401,24 @@ class Inputs:
             wins_ties = rank < second_rank
             until_ms = min(until_ms, second_ms if wins_ties else second_ms - 1)
         return self._take(earliest, max_count, until_ms)
+
+    def _take_loaded_rows(self, max_count: int) -> Run | None:
+        """Take rows of a table that was loaded after the events happened, if these are still older than the table."""
+        for task_input in self._references:
+            if task_input.table and task_input.table.comes_first(self._time.seen_ms) and len(task_input):
+                limit_ms = self._get_row_limit_ms(task_input)
+                if task_input.get_first_ms() < limit_ms:
+                    return self._take(task_input, max_count, limit_ms - 1)
+        return None
+
+    def _get_row_limit_ms(self, task_input: Input) -> float:
+        """Return the time before which rows need not wait for tasks upstream; -1 if the input moves the time."""
+        if task_input.table is None or task_input.table.moves_time:
+            return -1
+        limit = self._time.row_limits.get(task_input.source.topic, RowLimit())
+        if not task_input.table.comes_first(self._time.seen_ms):
+            return limit.in_turn_ms
+        return limit.first_ms if task_input.source.is_awaited else math.inf
 
     def take_interleaved(self, max_count: int) -> list[Run]:
         """Take the next records of all topics in the order of time, at most `max_count`, as one run per topic.
@@ -388,6 +429,8 @@ class Inputs:
         if len(inputs) < 2 or self._must_read:
             run = self.take_run(max_count)
             return [] if run is None else [run]
+        if self._references and (rows := self._take_loaded_rows(max_count)):
+            return [rows]
         until_ms = self._compute_until_ms(int(self.first_ms)) if self._has_awaited_topic else math.inf
         turns_by_input = []  # for each input, an iterator of (time of a record, index of the input)
         for index, task_input in enumerate(inputs):
@@ -402,6 +445,9 @@ class Inputs:
             if index < 0 or time_ms > until_ms:
                 break
             order.append(inputs[index])
+        if not order and self._references:  # rows have limits of their own
+            run = self.take_run(max_count)
+            return [] if run is None else [run]
         runs = Interleaved()
         for task_input, count in Counter(order).items():
             runs.append(self._take(task_input, count, until_ms=math.inf))
@@ -426,7 +472,8 @@ class Inputs:
         if task_input.is_catching_up:
             return 0
         is_live = self.is_live and len(task_input) > 0 and task_input.get_first_ms() >= self._clock() - LIVE_MS
-        return len(task_input) if is_live else task_input.count_ready(self._time.limit_ms)
+        limit_ms = max(self._time.limit_ms, self._get_row_limit_ms(task_input))
+        return len(task_input) if is_live else task_input.count_ready(limit_ms)
 
     def _compute_until_ms(self, next_record_ms: int) -> float:
         """Return the latest time that a record can have without having to wait for slower tasks upstream.
@@ -441,7 +488,10 @@ class Inputs:
             if self.is_live and next_record_ms >= self._clock() - LIVE_MS:
                 return math.inf
             for task_input in self.by_topic.values():
-                if task_input.is_full:
+                if task_input.is_full and not task_input.moves_time:
+                    released_ms = task_input.get_middle_ms() + 1
+                    time.row_limits[task_input.source.topic] = RowLimit(released_ms, released_ms)
+                elif task_input.is_full:
                     log.warning(
                         "%s has %d records that wait for a slower task. They are processed now, so the results of later"
                         " ones can be different.",

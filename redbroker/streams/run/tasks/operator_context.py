@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from redbroker.streams.run.failures import Failures
     from redbroker.streams.run.outputs.outputs import Outputs
     from redbroker.streams.run.tasks.inputs import Inputs
+    from redbroker.streams.run.tasks.references import References
     from redbroker.streams.state.stream_time import StreamTime
 
 
@@ -45,6 +46,7 @@ class OperatorContext:
     outputs: Outputs
     counts: Counts
     left_out: LeftOut
+    references: References
     clock_ms: int
     batch: BatchSize = field(default_factory=BatchSize)
     has_marks: bool = field(init=False)

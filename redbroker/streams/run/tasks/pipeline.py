@@ -13,7 +13,9 @@ from redbroker.streams.advice.order_check import AgeCheck, OrderCheck
 from redbroker.streams.plan.delays import compute_disorder_ms, compute_input_delays
 from redbroker.streams.plan.nodes import Delay
 from redbroker.streams.run.operator import Transform
+from redbroker.streams.run.operators.foreign_key import Referenced
 from redbroker.streams.run.operators.sink import Sink
+from redbroker.streams.run.operators.table_join import TableJoin
 from redbroker.streams.run.tasks.diamonds import connect_diamonds
 from redbroker.streams.run.tasks.due_order import DueOrder
 from redbroker.streams.run.tasks.graces import Graces
@@ -90,6 +92,7 @@ class Pipeline:
                 # drop them as late.
                 needs_time = node in out_of_order or (node.feeds_windows and delay.max_ms > 0)
                 operator.keeps_order = not needs_time
+                operator.sends_rows = bool(self._task.references.list_tables(node))
                 operator.ahead_ms = compute_disorder_ms(delay) if node.feeds_windows else 0
 
     def create_graces(self, task_key: bytes, get_commit_number: Callable[[], int]) -> Graces:
@@ -167,9 +170,14 @@ def _create_operators(
             operator.process = OrderCheck(task, node, operator.process).process  # type: ignore[method-assign]
         elif node.arguments.get("ttl"):
             operator.process = AgeCheck(task, node, operator.process).process  # type: ignore[method-assign]
+        if isinstance(operator, TableJoin | Referenced):
+            join = node.stores[0] if node.stores else node.name  # a join by foreign key is named after its store
+            operator.count_unmatched = partial(task.counts.add, join, "unmatched")
         operators[node] = operator
         # A port is the name of the operator's method that receives the records of one parent.
         for parent, port in zip(node.parents, node.ports, strict=False):
+            if parent.has_only_rows and not node.has_only_rows and node.operation in ("join", "answer"):
+                setattr(operator, port, task.references.wrap_changes(parent, getattr(operator, port)))
             operators[parent].next.append(_wrap_with_counting(getattr(operator, port), node.name, task))
             children[parent].append(node)
     connect_diamonds(operators, children)

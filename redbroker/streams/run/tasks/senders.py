@@ -201,7 +201,9 @@ class Survey:
         are_upstream_done = not any(progress.behind for progress in earlier)
         will_get_records = any(progress.behind for progress in awaited)
         held_upstream = self.compute_held(sender)
-        upstream_ms = min(max((progress.fastest_ms for progress in awaited), default=-1), held_upstream.time_ms)
+        timed_topics = [source.topic for source in sender.sources if source.is_awaited and source.reference is None]
+        fastest_ms = max((self.compute_progress(timed_topic).fastest_ms for timed_topic in timed_topics), default=-1)
+        upstream_ms = min(fastest_ms, held_upstream.time_ms)
         overdue_ms = self._compute_overdue_ms(sender, topic)
         result = SenderProgress()
         for partition, snapshot in enumerate(self.snapshots[sender]):
@@ -286,6 +288,8 @@ class Survey:
         """
         latest_ms = -1
         for leader in self._deadlines[topic].leaders & self._timing.get_peers(sender):
+            if leader.has_only_rows:  # its time need not be on the clock of the events
+                continue
             for snapshot in self.snapshots[leader]:
                 latest_ms = max(latest_ms, snapshot.latest_ms)
         return max(-1, latest_ms - self._compute_input_delay_ms(sender))

@@ -37,6 +37,7 @@ from redbroker.streams.run.tasks.left_rows import LEFT_OUT_STORE, LeftOutRows
 from redbroker.streams.run.tasks.operator_context import OperatorContext
 from redbroker.streams.run.tasks.pipeline import Pipeline
 from redbroker.streams.run.tasks.processor import Processor, Spans
+from redbroker.streams.run.tasks.references import References
 from redbroker.streams.run.tasks.sorted_input import SortedInput
 from redbroker.streams.run.tasks.timed_input import TimedInput
 from redbroker.streams.run.tasks.waiter import Waiter
@@ -96,9 +97,7 @@ class Task:
         self._cached_store_count = 0  # its stores that have a share of the cache
         self._is_open = False
         self._has_lost_commits = False
-        # The topics whose records end the silence of the partition, and how often such records have arrived.
-        self.timing_topics = [source.topic for source in subtopology.sources if not source.internal]
-        self.arrival_count = 0
+        self.arrival_count = 0  # how often records of the `timing_topics` have arrived
 
     def __repr__(self) -> str:
         name = f"{self.subtopology.name}:{self.partition} of {self._application_id}"
@@ -114,6 +113,12 @@ class Task:
             f"<Task {name}: {state}, commit {self.commits.number}, {len(self.inputs)} waiting records,"
             f" {self.commits.undelivered} undelivered batches>"
         )
+
+    @property
+    def timing_topics(self) -> list[str]:
+        """The topics whose records end the silence of the partition."""
+        inputs = self.inputs.by_topic
+        return [topic for topic in inputs if inputs[topic].moves_time and not inputs[topic].source.internal]
 
     @property
     def awaited_topics(self) -> list[str]:
@@ -216,6 +221,7 @@ class Task:
         guard = TimestampGuard(self._clock.now_ms, self._failures.after_max_ms, self.counts, is_shared=shares_time)
         for task_input in inputs:
             task_input.turn_times = partial(guard.iter_turn_times, context.time, task_input)
+            task_input.table = context.references.by_topic.get(task_input.source.topic)
 
         ahead = SentAhead(pipeline.sink_delays.keys(), task_count)
         self._committer = Committer(self.commits, context, pipeline, self._buffer, ahead)
@@ -237,7 +243,7 @@ class Task:
 
     async def _create_context(self, fields: Mapping[str, bytes]) -> OperatorContext:
         """Create what the operators share, from the `fields` of the stored task (see keys.py)."""
-        self.counts.begin(self.keys.task, fields.get("dropped"))
+        self.counts.begin(self.keys.task, fields.get("dropped"), fields.get("unmatched"))
         stream_time = StreamTime(fields, internal=bool(self.awaited_topics))
         reads = StateReads(self._engine.storage, self.keys, self._cache.is_exceeded)
         state = TaskState(reads, self.keys, self._state_parts, stream_time, is_new=fields["commit"] == b"0")
@@ -247,6 +253,8 @@ class Task:
         if any(node.row_serdes for node in self.subtopology.nodes):
             await left_out_rows.load()
             left_out_rows.are_possible = self._failures.continues or left_out_rows.count > 0
+        references = References(self._engine, self.subtopology, self.keys.task, fields)
+        self._state_parts[b"references"] = references
         return OperatorContext(
             engine=self._engine,
             application_id=self._application_id,
@@ -259,6 +267,7 @@ class Task:
             outputs=outputs,
             counts=self.counts,
             left_out=LeftOut(self._failures, left_out_rows),
+            references=references,
             clock_ms=self._clock.now_ms(),
         )
 
@@ -310,7 +319,8 @@ class Task:
         records = self._failures.remove_duplicates(records)
         if records:
             self._buffer.add(topic, records)
-        self.time.note_arrival(self._clock.now_ms())
+        if self.inputs.by_topic[topic].moves_time:
+            self.time.note_arrival(self._clock.now_ms())
         if topic in self.timing_topics:
             self.arrival_count += 1
             self.time.silence.interrupt()
@@ -373,6 +383,8 @@ class Task:
             context.clock_ms = self._clock.now_ms()
             # -infinity: an operator has work that must be done before the next record.
             while processed_count < max_count and self._pipeline.next_due_ms > -math.inf:
+                if not await context.references.judge(context.inputs, context.clock_ms):
+                    break
                 runs = self._take_runs(max_count - processed_count)
                 if not runs:
                     break

@@ -21,6 +21,7 @@ from redbroker.streams.plan.timing import Timing
 from redbroker.streams.run.tasks.deadlines import find_deadlines, find_overtakable
 from redbroker.streams.run.tasks.inputs import LIVE_MS
 from redbroker.streams.run.tasks.log_ends import get_topic, load_end_offsets
+from redbroker.streams.run.tasks.row_limits import RowLimits
 from redbroker.streams.run.tasks.senders import (
     STUCK_S,
     CatchUpTracker,
@@ -90,6 +91,7 @@ class Upstream:
             for task in tasks:
                 if (task.awaited_topics or task.holds_results) and not task.time.has_pending_limit:
                     latest_ms_by_task[task] = _get_latest_ms(task)
+            rows_by_task = {task: RowLimits(task) for task in latest_ms_by_task}
             tasks_far_ahead = [task for task in tasks if task.ahead.is_large]
             began_ms = self._clock()
             survey = await self._load_survey(list(latest_ms_by_task), tasks_far_ahead)
@@ -98,19 +100,22 @@ class Upstream:
                 times_ms = [sender.get_slowest_other_ms(task.partition) for sender in senders]
                 task.ahead.release_until(min(times_ms, default=math.inf))
             for task, latest_ms in latest_ms_by_task.items():
-                if self._update_limit(task, latest_ms, survey, began_ms):
+                if self._update_limit(task, latest_ms, rows_by_task[task], survey, began_ms):
                     task.wake()
             self._warn_of_stuck_tasks(survey)
 
-    def _update_limit(self, task: Task, latest_ms: int, survey: Survey, began_ms: int) -> bool:
+    def _update_limit(self, task: Task, latest_ms: int, rows: RowLimits, survey: Survey, began_ms: int) -> bool:
         """Give a task the limit that follows from a survey. Return whether this changes how far it can go.
 
         `latest_ms` is the latest time that the task knew when the survey began, at the time `began_ms` of the clock.
         """
-        senders = [survey.compute_progress(topic) for topic in task.awaited_topics]
+        all_senders = {topic: survey.compute_progress(topic) for topic in task.awaited_topics}
+        senders = [sender for topic, sender in all_senders.items() if topic not in rows.topics]
         _update_causes(task.time, senders)
+        fastest_ms = max((sender.fastest_ms for sender in senders), default=-1)
         slowest_ms = min((sender.get_slowest_ms() for sender in senders), default=math.inf)
-        caught_up_s = min((sender.caught_up_s for sender in senders), default=math.inf)
+        slowest_ms = rows.hold_events(all_senders, slowest_ms, known_ms=max(latest_ms, fastest_ms))
+        caught_up_s = min((sender.caught_up_s for sender in all_senders.values()), default=math.inf)
         are_senders_live = survey.began_s - caught_up_s <= 2 * LIVE_MS / 1000
         task.inputs.live_until_ms = began_ms + 2 * LIVE_MS if are_senders_live else -1
         # The checkpoint is an earlier moment, and the latest time of the records that the task had then. Once all
@@ -119,7 +124,6 @@ class Upstream:
         if caught_up_s >= checkpoint_s:
             slowest_ms = max(slowest_ms, checkpoint_record_ms + 1)
             task.inputs.checkpoint = (survey.began_s, latest_ms)
-        fastest_ms = max((sender.fastest_ms for sender in senders), default=-1)
         follow_ms = self._compute_follow_ms(task, survey, began_ms)
         if follow_ms > fastest_ms:
             fastest_ms = follow_ms
@@ -132,7 +136,8 @@ class Upstream:
             elif source.depends_on_time:
                 task.inputs.known_ends[source.topic] = end
         held = survey.compute_held(task.subtopology)
-        if task.time.set_limit(Limit(slowest_ms, fastest_ms, ends, latest_ms, held)):
+        row_limits = rows.compute(all_senders, survey.began_s)
+        if task.time.set_limit(Limit(slowest_ms, fastest_ms, ends, latest_ms, held, row_limits)):
             return True
         # If a fetch finds that a topic is at its end, no record wakes the task.
         return task.time.compute_reachable_ms(task.inputs.next_ms) > task.time.now_ms

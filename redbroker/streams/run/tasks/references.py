@@ -1,0 +1,227 @@
+"""The tables of one task that can be reference data, and what follows from their verdicts (`state/reference_data.py`).
+
+    verdict               moves the time   its rows come            table joins give their results
+    none yet              no               by time                  the later time of both rows
+    one clock             yes              by time                  the later time of both rows
+    reference data        no               by time                  the later time of both rows
+    …, and loaded later   no               before all older events  the time of the events
+
+Rows keep their timestamps, in stores and in topics. Tasks that have no events go by these timestamps as usual.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+import orjson
+
+from redbroker.base.errors import KafkaError
+from redbroker.streams.plan.lookups import list_in_task
+from redbroker.streams.run.tasks.time_spans import load_time_span
+from redbroker.streams.state.reference_data import HOUR_MS, Verdict, judge_table
+from redbroker.streams.state.stores.view import TimedValue, View
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.streams.stored_task import Changes
+    from redbroker.streams.plan.nodes import Node, Reference, Subtopology
+    from redbroker.streams.run.tasks.inputs import Inputs
+    from redbroker.streams.state.records import Records
+
+AFTER_ALL_MS = 2**62
+
+
+class JudgedTable:
+    """One topic of a task whose rows can be reference data.
+
+    verdict    None until both rows and events exist
+    dated_ms   the time of the latest row that has an event time, but has not moved the stream time
+    """
+
+    def __init__(self, reference: Reference, stored: bytes | None) -> None:
+        self.reference = reference
+        self.verdict: Verdict | None = None
+        self.dated_ms = -1
+        if stored is not None:
+            event_topics, verdict, dated_ms = orjson.loads(stored)
+            if tuple(event_topics) == reference.event_topics:  # otherwise the app joins it with other events now
+                self.verdict = verdict and Verdict(*verdict)
+                self.dated_ms = dated_ms
+
+    def encode(self) -> bytes:
+        """Return what the task's hash stores of it."""
+        return orjson.dumps([self.reference.event_topics, self.verdict and tuple(self.verdict), self.dated_ms])
+
+    @property
+    def moves_time(self) -> bool:
+        """Whether its rows move the stream time, like any other record."""
+        return self.verdict is not None and not self.verdict.is_reference
+
+    @property
+    def is_loaded_later(self) -> bool:
+        """Whether it was loaded after the events happened."""
+        return self.verdict is not None and self.verdict.is_loaded_later
+
+    def comes_first(self, event_ms: int) -> bool:
+        """Return whether all its rows come before an event with this time."""
+        return self.verdict is not None and self.verdict.is_loaded_later and event_ms < self.verdict.loaded_ms
+
+    def has_event_time(self, row_ms: int) -> bool:
+        """Return whether a row's timestamp is on the clock of the events."""
+        return self.moves_time or (row_ms <= self.dated_ms and not self.is_loaded_later)
+
+    def note_rows(self, times_ms: Sequence[int], clock_ms: int) -> None:
+        """Update `dated_ms` with rows that do not move the stream time."""
+        until_ms: float = math.inf
+        if self.verdict is not None:
+            until_ms = self.verdict.dated_until_ms
+        elif self.reference.events_have_timestamp:
+            until_ms = clock_ms - HOUR_MS  # the first event is yet to be written
+        self.dated_ms = max(self.dated_ms, max((row_ms for row_ms in times_ms if row_ms < until_ms), default=-1))
+
+
+class References:
+    """Judges the tables of one task, and stores the verdicts with its commits. It follows the protocol `State`.
+
+    by_topic   those of its topics that have a `Source.reference`
+    """
+
+    def __init__(self, engine: Engine, subtopology: Subtopology, task_key: bytes, fields: Mapping[str, bytes]) -> None:
+        self._engine = engine
+        self._subtopology = subtopology
+        self._task_key = task_key
+        self.by_topic: dict[str, JudgedTable] = {}
+        for source in subtopology.sources:
+            if source.reference is not None:
+                self.by_topic[source.topic] = JudgedTable(source.reference, fields.get(f"reference {source.topic}"))
+        self._saved = {topic: table.encode() for topic, table in self.by_topic.items()}
+        self._are_judged = all(table.verdict is not None for table in self.by_topic.values())
+
+    async def judge(self, inputs: Inputs, clock_ms: int) -> bool:
+        """Judge the tables that have rows, if events exist. Return whether the task may take its next records now."""
+        if self._are_judged or not len(inputs):
+            return True
+        had_events = self._has_events(inputs)
+        try:
+            for table in self._list_unjudged(inputs):
+                table.verdict = await self._load_verdict(table.reference, clock_ms)
+                if table.verdict is None and had_events:  # retention has emptied a topic upstream
+                    table.verdict = Verdict(is_reference=table.reference.events_have_timestamp)
+        except KafkaError:
+            return False
+        self._are_judged = all(table.verdict is not None for table in self.by_topic.values())
+        return not (self._has_events(inputs) and self._list_unjudged(inputs))  # both can have arrived meanwhile
+
+    def _has_events(self, inputs: Inputs) -> bool:
+        return any(len(task_input) for topic, task_input in inputs.by_topic.items() if topic not in self.by_topic)
+
+    def _list_unjudged(self, inputs: Inputs) -> list[JudgedTable]:
+        """Return the tables without a verdict of which the task has got rows."""
+        tables = []
+        for topic, table in self.by_topic.items():
+            task_input = inputs.by_topic[topic]
+            if table.verdict is None and (len(task_input) or task_input.offset):
+                tables.append(table)
+        return tables
+
+    async def _load_verdict(self, reference: Reference, clock_ms: int) -> Verdict | None:
+        """Judge a table by all partitions, since one partition can get its first row late. None if a side is empty."""
+        sources = self._subtopology.plan.sources
+        events = await load_time_span(self._engine, [sources[topic] for topic in reference.event_topics])
+        if events is None:
+            return None
+        row_spans = [await load_time_span(self._engine, [sources[topic]]) for topic in reference.row_topics]
+        if not any(row_spans):
+            return None
+        first_row_ms = max(span.first_ms for span in row_spans if span is not None)
+        has_timestamp = reference.events_have_timestamp
+        return judge_table(first_row_ms, events, events_have_timestamp=has_timestamp, clock_ms=clock_ms)
+
+    def list_tables(self, node: Node) -> list[JudgedTable]:
+        """Return the tables of this task from which a node gets its rows. Empty if it has events, too."""
+        if not node.has_only_rows:
+            return []
+        return [self.by_topic[cause.topic] for cause in list_in_task(node) if cause.topic in self.by_topic]
+
+    def wrap_view(self, store: Node, view: View) -> View:
+        """Return the view of a stored table, without the times of its rows if it turns out to be loaded later."""
+        tables = self.list_tables(store)
+        if not tables:
+            return view
+        return ReferenceView(view, tables, lambda row_ms: not any(table.is_loaded_later for table in tables))
+
+    def wrap_changes(
+        self, table: Node, process: Callable[[Records], Awaitable[None]]
+    ) -> Callable[[Records], Awaitable[None]]:
+        """Wrap the method with which a join gets the changes of a table.
+
+        If that was loaded later, its changes happen at the stream time. So their results are neither late nor early.
+        """
+        tables = self.list_tables(table)
+
+        async def process_at_stream_time(changes: Records) -> None:
+            if any(judged.is_loaded_later for judged in tables):
+                # Before the first event there is no stream time, and 1970 would be worse than the row's own time.
+                times_ms = [now_ms or own_ms for now_ms, own_ms in zip(changes.now_ms, changes.times_ms, strict=True)]
+                changes = changes._replace(times_ms=times_ms)
+            await process(changes)
+
+        return process_at_stream_time if tables else process
+
+    def accept(self) -> None:
+        """Do nothing. A verdict does not depend on whether a batch succeeds."""
+
+    roll_back = accept
+    saved = accept
+
+    def save(self, changes: Changes) -> None:
+        """Add the tables that have changed to a commit."""
+        for topic, table in self.by_topic.items():
+            encoded = table.encode()
+            if encoded != self._saved[topic]:
+                changes.add("HSET", self._task_key, [f"reference {topic}", encoded], step=2)
+                self._saved[topic] = encoded
+
+
+class ReferenceView(View):
+    """Reads a table that can be reference data. A row has the time 0, before all events, unless `keeps_time` of it."""
+
+    def __init__(self, view: View, tables: Sequence[JudgedTable], keeps_time: Callable[[int], bool]) -> None:
+        self._view = view
+        self.tables = tables
+        self._keeps_time = keeps_time
+        self.horizon = view.horizon
+
+    def with_event_times_only(self) -> ReferenceView:
+        """Return a view for finding late records. A row that only has the time of its writing makes none late."""
+        tables = self.tables
+        return ReferenceView(self._view, tables, lambda row_ms: all(table.has_event_time(row_ms) for table in tables))
+
+    async def load(self, keys: Iterable[Any]) -> None:
+        await self._view.load(keys)
+
+    def get(self, key: Any) -> TimedValue | None:
+        row = self._view.get(key)
+        return row if row is None or self._keeps_time(row.time_ms) else TimedValue(row.value, 0)
+
+    def get_source_bytes(self, key: Any) -> bytes | None:
+        return self._view.get_source_bytes(key)
+
+    async def look_up(self, records: Records) -> list[Any]:
+        """Return the row for each record. One that is older than the table gets the current row, also if delayed."""
+        if self.horizon is not None:
+            times_ms = [
+                AFTER_ALL_MS if any(table.comes_first(time_ms) for table in self.tables) else time_ms
+                for time_ms in records.times_ms
+            ]
+            records = records._replace(times_ms=times_ms)
+        return await self._view.look_up(records)
+
+    async def find_late(self, records: Records) -> list[bool]:
+        are_late = await self._view.find_late(records)
+        if not any(are_late) or all(table.moves_time for table in self.tables):
+            return are_late
+        are_changed = await super().find_late(records)
+        return [is_late and is_changed for is_late, is_changed in zip(are_late, are_changed, strict=True)]

@@ -1,0 +1,95 @@
+"""Reads the first and the last records of topics, to learn which times they cover."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.base.errors import KafkaError
+from redbroker.base.types import ConsumerRecord
+from redbroker.engine.log.reading import Read
+from redbroker.streams.run.tasks.inputs import read_time_ms
+from redbroker.streams.run.tasks.log_ends import get_topic
+from redbroker.streams.state.reference_data import TimeSpan
+from redbroker.streams.state.values.serdes import SchemaSerde
+from redbroker.wire.records import iter_records, read_header
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.streams.plan.nodes import Source
+
+SAMPLE_COUNT = 10
+"""So many offsets at each end of a partition are looked at: markers and tombstones have no event time."""
+READ_BYTES = 16 << 10
+
+
+class Edges(NamedTuple):
+    """The first and the last records of one partition."""
+
+    first: list[ConsumerRecord]
+    last: list[ConsumerRecord]
+
+
+async def load_time_span(engine: Engine, sources: Iterable[Source]) -> TimeSpan | None:
+    """Return the times that all partitions of some topics cover together; None if no record has a time.
+
+    Raises KafkaError if a partition cannot be read.
+    """
+    beginnings = []  # the time and the record timestamp of the first record of each partition
+    last_ms = -1
+    for source in sources:
+        for edges in await load_edges(engine, source.topic):
+            if source.timestamp is not None and isinstance(source.value, SchemaSerde):
+                await source.value.schema.load([*edges.first, *edges.last])
+            times = [(read_time_ms(source, record), record.timestamp_ms) for record in [*edges.first, *edges.last]]
+            times = [(time_ms, written_ms) for time_ms, written_ms in times if time_ms >= 0]
+            if times:
+                beginnings.append(times[0])
+                last_ms = max(last_ms, *(time_ms for time_ms, _ in times))
+    if not beginnings:
+        return None
+    first_ms, written_ms = min(beginnings)
+    return TimeSpan(first_ms, last_ms, written_ms)
+
+
+async def load_edges(engine: Engine, name: str) -> list[Edges]:
+    """Return the edges of each partition of a topic that has records. Raises KafkaError if one cannot be read."""
+    topic = get_topic(engine, name)
+    all_bounds = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)])
+    all_edges = []
+    for partition, bounds in enumerate(all_bounds):
+        if isinstance(bounds, KafkaError):
+            raise bounds
+        start = bounds.log_start_offset
+        end = bounds.last_stable_offset
+        if start < end:
+            first, last = await asyncio.gather(
+                _read_sample(engine, topic, partition, start),
+                _read_sample(engine, topic, partition, max(start, end - SAMPLE_COUNT)),
+            )
+            all_edges.append(Edges(first, last))
+    return all_edges
+
+
+async def _read_sample(engine: Engine, topic: Topic, partition: int, offset: int) -> list[ConsumerRecord]:
+    """Return up to `SAMPLE_COUNT` records from an offset on, without markers and batches that cannot be decoded."""
+    read = Read(topic, partition, offset, READ_BYTES, committed=True)
+    [result] = await engine.log.read([read], max_bytes=READ_BYTES)
+    if isinstance(result, KafkaError):
+        raise result
+    records: list[ConsumerRecord] = []
+    for stored in result.batches:
+        with suppress(KafkaError):
+            header = read_header(stored.batch)
+            if header.control:
+                continue
+            for record in iter_records(stored.batch):
+                log_offset = record.offset + stored.base_offset - header.base_offset
+                if log_offset >= offset:
+                    records.append(ConsumerRecord(topic.name, partition, log_offset, *record[1:]))
+                if len(records) == SAMPLE_COUNT:
+                    return records
+    return records
