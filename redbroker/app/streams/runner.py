@@ -49,8 +49,10 @@ from redbroker.streams.plan.plan import Plan
 from redbroker.streams.run.batch_size import Turns
 from redbroker.streams.run.counts import COMMITS, Counts
 from redbroker.streams.run.outputs.delivery import SENT
+from redbroker.streams.run.tasks.clocks import AFTER_MAX_MS
 from redbroker.streams.run.tasks.inputs import LIVE_MS
 from redbroker.streams.run.tasks.purge import purge_regularly
+from redbroker.streams.run.tasks.quiet_tasks import QUIET_LOOK_S, QuietTasks
 from redbroker.streams.run.tasks.sizes import StoreSizes
 from redbroker.streams.run.tasks.task import Task
 from redbroker.streams.run.tasks.upstream import Upstream
@@ -128,6 +130,10 @@ class StreamRunner(Runner, RebalanceListener):
         self._upstream = Upstream(
             self._engine, application_id, subtopologies, clock.now_ms, in_flight_ms, strict_order=config.strict_order
         )
+        expects_future = config.timestamp_after_max_ms > AFTER_MAX_MS
+        self._quiet_tasks = QuietTasks(
+            self._engine, application_id, subtopologies, clock.now_ms, expects_future=expects_future
+        )
         self.consumer = Consumer(
             storage=connection,
             group_id=application_id,
@@ -156,6 +162,8 @@ class StreamRunner(Runner, RebalanceListener):
         loops += self._watch_commits(), self._check_commits_regularly()
         if any(source.internal for source in self._plan.sources.values()):
             loops += self._follow_upstream(), purge_regularly(self._engine, self.tasks)
+        if self._quiet_tasks.subtopologies:
+            loops.append(self._watch_quiet_tasks())
         return [self._supervisor.start(loop) for loop in loops]
 
     async def _drain(self) -> None:
@@ -271,6 +279,7 @@ class StreamRunner(Runner, RebalanceListener):
             return False
         # A task that waits for the tasks upstream may be able to continue once it learns how far they are. It can also
         # learn that from `_follow_upstream` meanwhile, and then this call finds nothing new. The markers show both.
+        await self._quiet_tasks.refresh(self.tasks.values())
         await self._upstream.refresh(list(self.tasks.values()))
         return idle_markers == self._list_idle_markers()
 
@@ -378,6 +387,13 @@ class StreamRunner(Runner, RebalanceListener):
                 async with timeout(UPSTREAM_S):
                     await self._blocked.wait()
 
+    async def _watch_quiet_tasks(self) -> None:
+        """Let the tasks of quiet partitions follow the time of the others. Runs until cancelled."""
+        while True:
+            with contextlib.suppress(KafkaError):  # the next round tries again
+                await self._quiet_tasks.refresh(self.tasks.values())
+            await sleep_to_tick(QUIET_LOOK_S)
+
     async def _commit_regularly(self) -> None:
         """Commit the offsets of all tasks to the consumer group every `COMMIT_S`, until cancelled.
 
@@ -447,9 +463,10 @@ class StreamRunner(Runner, RebalanceListener):
                 await self.consumer.commit(offsets, timeout_ms=COMMIT_TIMEOUT_MS)
             except KafkaError:
                 # Producers may be unable to reach Redis, too, and still hold records. So restart the wait after which
-                # the tasks consider their input idle.
+                # the tasks consider their input idle, or their partition quiet.
                 for task in self.tasks.values():
                     task.time.note_arrival(self._clock.now_ms())
+                    task.time.silence.interrupt()
 
     # --- tasks ---------------------------------------------------------------------------------------------------
 

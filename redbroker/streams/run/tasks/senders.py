@@ -312,6 +312,8 @@ class Survey:
             due_ms = self._get_due_ms(snapshot, topic)
             if due_ms < math.inf:
                 earliest_ms = int(due_ms) - delay_ms
+                if due_ms > snapshot.now_ms:  # the delay is that of the longest window, and months differ
+                    earliest_ms = max(earliest_ms, snapshot.sent_ms[topic])
                 deadline_ms = self._deadlines[topic].compute_ms(earliest_ms)
                 release_ms = deadline_ms + delay_ms + input_delay_ms
                 all_held.append(Held(max(earliest_ms, deadline_ms - 1), release_ms, earliest_ms))
