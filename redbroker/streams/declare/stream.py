@@ -27,6 +27,7 @@ from redbroker.streams.declare.summaries import (
     RANKING_KEY,
     Divisible,
     Summable,
+    choose_result_serde,
     declare_extreme,
     declare_mean,
     declare_sum,
@@ -783,7 +784,7 @@ class Grouped(Flow[K, V]):
         return self._summarize(declare_sum(self, function), store, ttl)
 
     @overload
-    def mean(
+    def mean(  # type: ignore[overload-overlap]
         self: Grouped[K, float | None], *, store: str | None = None, ttl: Span | None = None
     ) -> Table[K, float]: ...
     @overload
@@ -1063,7 +1064,7 @@ class Grouped(Flow[K, V]):
         """Add `sum`, `mean`, `min`, `max` or `top` to the topology, and return its stored table."""
         name = store or self._app.topology.new_name(summary.name)
         key = self._key
-        value = self._types.value
+        value = choose_result_serde(self, summary)
         table = add_stored_table(
             self, summary.name, lambda task: SummaryAggregate(task, name, key, summary), value, store=name, ttl=ttl
         )

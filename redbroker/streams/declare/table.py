@@ -252,9 +252,9 @@ class Table(Flow[K, V]):
         return GroupedTable(self._app, changes._node, key)
 
     @overload
-    def top(
+    def top(  # type: ignore[overload-overlap]
         self: Table[WindowedKey[New], V], n: int, *, store: str | None = None
-    ) -> Table[WindowedKey[str], list[tuple[New, V]]]: ...  # type: ignore[overload-overlap]
+    ) -> Table[WindowedKey[str], list[tuple[New, V]]]: ...
     @overload
     def top(self, n: int, *, store: str | None = None) -> Table[str, list[tuple[K, V]]]: ...
     def top(self, n: int, *, store: str | None = None) -> Table[Any, Any]:
@@ -536,7 +536,9 @@ class GroupedTable(Flow[K, V]):
         return self._summarize(declare_sum(self, function, subtracts=True), store)
 
     @overload
-    def mean(self: GroupedTable[K, float | None], *, store: str | None = None) -> Table[K, float]: ...
+    def mean(  # type: ignore[overload-overlap]
+        self: GroupedTable[K, float | None], *, store: str | None = None
+    ) -> Table[K, float]: ...
     @overload
     def mean(self: GroupedTable[K, Decimal | None], *, store: str | None = None) -> Table[K, Decimal]: ...
     @overload

@@ -16,6 +16,7 @@ from redbroker.streams.declare.summaries import (
     RANKING_KEY,
     Divisible,
     Summable,
+    choose_result_serde,
     declare_extreme,
     declare_mean,
     declare_sum,
@@ -146,7 +147,9 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         return self._summarize(declare_sum(self, function), store)
 
     @overload
-    def mean(self: Windowed[Table, K, float | None], *, store: str | None = None) -> Table[WindowedKey[K], float]: ...
+    def mean(  # type: ignore[overload-overlap]
+        self: Windowed[Table, K, float | None], *, store: str | None = None
+    ) -> Table[WindowedKey[K], float]: ...
     @overload
     def mean(
         self: Windowed[Table, K, Decimal | None], *, store: str | None = None
@@ -160,7 +163,9 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         self: Windowed[Table, K, V], function: Callable[[K, V], Divisible[New] | None], *, store: str | None = None
     ) -> Table[WindowedKey[K], New]: ...
     @overload
-    def mean(self: Windowed[Stream, K, float | None], *, store: str | None = None) -> Stream[WindowedKey[K], float]: ...
+    def mean(  # type: ignore[overload-overlap]
+        self: Windowed[Stream, K, float | None], *, store: str | None = None
+    ) -> Stream[WindowedKey[K], float]: ...
     @overload
     def mean(
         self: Windowed[Stream, K, Decimal | None], *, store: str | None = None
@@ -471,7 +476,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         windows = self._windows
         key = self._key
         name = store or self._app.topology.new_name(operation)
-        value = self._types.value
+        value = self._types.value if summary is None else choose_result_serde(self, summary)
         state: Serde = self._types.state
         convert_results = None
         if summary is not None:

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import RedBroker, WindowedKey, hopping, session, sliding, tumbling
+from redbroker import Producer, RedBroker, WindowedKey, hopping, session, sliding, tumbling
 from redbroker.base.errors import KafkaError
 from tests.support.servers import Server
 from tests.support.streams import until_settled
@@ -239,6 +239,21 @@ async def test_values_without_a_function_and_other_types(app: RedBroker, caplog:
         assert await app.query("time").get("k") == datetime(2003, 1, 1, tzinfo=UTC)
         assert list((await app.query("top").windows("k")).values()) == [[10**30, 3]]
     assert not [record.message for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+async def test_rows_of_pandas_have_nan_in_any_field(app: RedBroker) -> None:
+    grouped = app.stream("rows").group_by(lambda row: "k")
+    grouped.mean(lambda row: row["n"], store="mean")
+    grouped.top(2, lambda row: row["n"], store="top")
+    grouped.windowed_by(tumbling("1d")).top(2, lambda row: row["n"], store="daily-top")
+    async with app.test() as t, Producer(app.connection) as producer:
+        for row in (b'{"n":NaN,"other":1}', b'{"n":2,"other":1}', b'{"n":2,"other":NaN}'):
+            await producer.send("rows", row, timestamp_ms=0)
+        await t.settle()
+        assert await app.query("mean").get("k") == 2
+        for store in ("top", "daily-top"):
+            [(_, top)] = [item async for item in app.query(store).items()]
+            assert repr(top) == "[{'n': 2, 'other': nan}, {'n': 2, 'other': 1}]"
 
 
 async def test_a_record_that_is_no_number_fails_alone(app: RedBroker) -> None:
