@@ -37,6 +37,12 @@ def test_a_copy_of_a_stream_names_its_topic() -> None:
     ]
 
 
+def test_a_table_beside_record_timestamps_can_be_reference_data() -> None:
+    app = RedBroker(application_id="shop")
+    app.stream("orders").join(app.table("users"), max).join(app.table("prices", history="1h"), max)
+    assert list_notes(app) == ["[users] is reference data if it was loaded later"]
+
+
 def test_a_cycle_without_a_copy_is_shown() -> None:
     app = RedBroker(application_id="shop")
     app.table("orders").join(app.table("users"), max, on=str, name="buyers")

@@ -82,6 +82,8 @@ def _describe_planned_fields(plan: Plan, timing: Timing, node: Node) -> Operatio
         return planned
     source = plan.sources[str(node.topic)]
     planned.is_awaited = source.is_awaited
+    if source.reference is not None:
+        planned.reference = "always" if source.reference.events_have_timestamp else "if loaded later"
     if source.internal and timing.is_timed_topic(source.topic):
         senders = timing.get_upstream(timing.sender_by_topic[source.topic])
         planned.awaits_held_results = any(earlier.delay for sender in senders for earlier in sender.nodes)
