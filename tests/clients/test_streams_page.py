@@ -60,11 +60,13 @@ async def test_the_examples_of_the_first_guide_run() -> None:
             await t.send("orders", names["Order"]("ann", cents))
         assert await t.sent("large-amounts") == [b"20000"]
         assert await shop.query("revenue").get("ann") == 20_300
+        assert [order.cents for order in await shop.query("largest-orders").get("ann")] == [20_000, 300]
+        assert await shop.query("best-customers").get("all") == [("ann", 2)]
 
         for city in ("Rome", "Oslo"):
             await t.send("customers", {"city": city, "credit": 300}, key="ann")
         assert {city: count async for city, count in shop.query("customers-per-city").items()} == {"Rome": 0, "Oslo": 1}
-        assert {city: total async for city, total in shop.query("credit-per-city").items()} == {"Rome": 0, "Oslo": 300}
+        assert {city: total async for city, total in shop.query("credit-per-city").items()} == {"Oslo": 300}
 
         for country in ("DE", "FR", "US"):
             await t.send("payments", {"card": "7", "country": country})
@@ -82,8 +84,9 @@ async def test_another_app_reads_the_counts(
         await until_settled(app)
     await names["print_counts"]()
     assert capsys.readouterr().out.splitlines() == ["2", "{'be': 2}", "be 2"]
-    for _ in range(2):  # each call has its own event loop
-        assert await asyncio.to_thread(names["read_count"], "be") == 2
+    assert await asyncio.to_thread(names["read_count"], "be") == 2
+    async with names["reader"]:  # ends the thread that the blocking call has started
+        pass
 
 
 async def test_the_examples_of_windows_run() -> None:
@@ -97,6 +100,10 @@ async def test_the_examples_of_windows_run() -> None:
 
         await t.advance(300)
         assert await t.sent("payments-per-minute") == [b"2", b"1"]
+        assert set(await t.sent("averages")) == {b"100.0"}
+
+        await t.send("payments", {"card": "8", "ms": 2 * 86_400_000, "cents": 100})
+        assert await t.sent("busiest-cards") == [b'[["7",3]]']
 
 
 async def test_the_examples_of_joins_run() -> None:

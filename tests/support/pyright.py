@@ -14,7 +14,12 @@ from tests.support.npm import NO_NPM, installed
 
 PYRIGHT = "1.1.414"
 ROOT = Path(__file__).parents[2]
-PROGRAMS = ("tests.type_checks.durations", "tests.type_checks.handlers", "tests.type_checks.sends")
+PROGRAMS = (
+    "tests.type_checks.durations",
+    "tests.type_checks.handlers",
+    "tests.type_checks.sends",
+    "tests.type_checks.summaries",
+)
 
 
 def pyright(*files: Path) -> subprocess.CompletedProcess[str] | str:
