@@ -127,6 +127,8 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           producer   producer id of the outputs
                           seen       largest time of a record        cause      "<time> <the record that has it>"
                           partitioner              which explains its keys, see streams/advice/partitioners.py
+                          noted <lookup> joined    time of the latest record that it has joined, for warnings
+                          noted <lookup> deleted   time of the latest deletion in its table
                           due        stream time of its next delayed results for an internal topic
                           wanted     time of a record that waits for the delayed results of other tasks
                           lag        how far its last write was behind the other tasks, see streams/state/silence.py

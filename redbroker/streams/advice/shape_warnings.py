@@ -5,7 +5,6 @@ Each has a section in docs/reference/details/streams.md#warnings-at-the-start.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
@@ -33,7 +32,8 @@ READS_OWN_TOPIC = Advice(
     LOGGER,
     "The app writes {topic} and reads it again, but waits only for the senders of internal topics. So its"
     " records can be processed after later ones, and results can differ.",
-    fix="go on with the stream itself, as in stream.to_table() or stream.repartition()",
+    fix="go on with the stream itself, as in stream.to_table() or stream.repartition(), and reset the app.",
+    needs_reset=True,
 )
 EXPIRED_ROWS_ARE_SEEN = Advice(
     LOGGER,

@@ -63,6 +63,7 @@ from redbroker.streams.run.operators.table_lookup import TableLookup
 from redbroker.streams.run.tombstones import NoneGuard, NoneRule
 from redbroker.streams.state.records import Records
 from redbroker.streams.state.values.encodings import detect_encoding
+from redbroker.streams.state.values.passed_on import adapt_to_passed_on, is_passed_on
 from redbroker.streams.state.values.serdes import CustomSerde, Serde
 from redbroker.streams.state.values.shapes import add_json_fallback
 from redbroker.streams.state.values.windowed_key import WindowedKey, WindowedSerde
@@ -670,6 +671,8 @@ class Stream(Flow[K, V]):
             key, value = self._app.serdes(topic)
             if isinstance(self._key, WindowedSerde) and not isinstance(key, CustomSerde):
                 key = self._key.adapt_for_other_apps()
+            if is_passed_on(self._value):
+                value = adapt_to_passed_on(value)
             return lambda task: Sink(task, topic, key, add_json_fallback(value))
 
         if callable(topic):

@@ -437,6 +437,7 @@ def _check_partitions(application_id: str, old: SubtopologyDescription, new: Sub
             application_id,
             f"{_join_names(new.topics)} had {old.partitions} partitions and now {new.partitions}, so keys are in other"
             f" partitions than their state in {_join_names(old.stores)}",
+            "old records stay where they are, so call .repartition() on these streams, and ",
         )
 
 
@@ -486,7 +487,7 @@ def _get_naming_argument(store: StoredState) -> str:
 def build_refusal(application_id: str, problem: str, alternative: str = "") -> KafkaError:
     """Return the error that refuses a start with the stored state.
 
-    `alternative` is a fix that deletes less than a reset, and ends with "or ".
+    `alternative` is a fix that deletes less than a reset, and ends with "or ". If it ends with "and ", both are needed.
     """
     return KafkaError(
         ErrorCode.STREAMS_INVALID_TOPOLOGY,

@@ -246,7 +246,9 @@ class Task:
         self.counts.begin(self.keys.task, fields.get("dropped"), fields.get("unmatched"))
         stream_time = StreamTime(fields, internal=bool(self.awaited_topics))
         reads = StateReads(self._engine.storage, self.keys, self._cache.is_exceeded)
-        state = TaskState(reads, self.keys, self._state_parts, stream_time, is_new=fields["commit"] == b"0")
+        state = TaskState(
+            reads, self.keys, self._state_parts, stream_time, is_new=fields["commit"] == b"0", fields=fields
+        )
         outputs = Outputs(self._engine, self.keys, self.partition, fields)
         self._state_parts[self.keys.outbox] = outputs
         left_out_rows = LeftOutRows(state.get_store(LEFT_OUT_STORE), self.subtopology)
