@@ -12,14 +12,17 @@ rolling update own it. Version 0.9 stores none: after its commits, the grace is 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING
 
 import orjson
 
+from redbroker.streams.plan.delays import compute_input_delays, plan_source_delays
+
 if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import Changes
     from redbroker.streams.plan.nodes import Node, Subtopology
+    from redbroker.streams.plan.plan import Plan
     from redbroker.streams.run.operator import Operator
     from redbroker.streams.state.stream_time import StreamTime
 
@@ -50,10 +53,31 @@ class Progress:
         return Progress(grace_ms, delay_ms, self.reached_ms, closed_ms)
 
 
-def _get_first_grace_ms(subtopology: Subtopology, node: Node, grace_ms: int) -> int:
+def _get_first_grace_ms(plan: Plan, node: Node, grace_ms: int) -> int:
     """Return the grace with which version 0.9 has run an operation, as far as the app's description says."""
-    described = subtopology.plan.stored.find_operation(node.stores[0])
+    described = plan.stored.find_operation(node.stores[0])
     return grace_ms if described is None or described.first_grace is None else described.first_grace
+
+
+def _compute_first_delays_ms(plan: Plan) -> dict[str, int]:
+    """Return by name how far the input of each operation was behind the stream time when version 0.9 ran it.
+
+    The result is empty if no grace has changed the delays since.
+    """
+    first_nodes = []
+    for node in plan.nodes:
+        grace_ms = _get_grace_ms(node)
+        if grace_ms is None or node.delay is None:
+            continue
+        if raised_ms := grace_ms - _get_first_grace_ms(plan, node, grace_ms):
+            min_ms = 0 if node.operation == "join" else node.delay.min_ms - raised_ms  # pairs do not wait
+            first_delay = node.delay._replace(min_ms=min_ms, max_ms=node.delay.max_ms - raised_ms)
+            first_nodes.append(replace(node, delay=first_delay))
+    if not first_nodes:
+        return {}
+    unplanned_sources = [replace(source, delay=None) for source in plan.sinks_by_source]
+    first_plan = plan_source_delays(plan.with_changes(nodes=[*first_nodes, *unplanned_sources]))
+    return {node.name: delay.max_ms for node, delay in compute_input_delays(first_plan.nodes).items()}
 
 
 def _get_grace_ms(node: Node) -> int | None:
@@ -94,6 +118,7 @@ class Graces:
         """Continue with the `fields` of the stored task, and give a floor to each operator that needs one."""
         stored = orjson.loads(fields.get(FIELD, b'{"commit": -1, "stores": {}}'))
         is_of_last_commit = stored["commit"] == int(fields["commit"])
+        first_delays_ms = {} if is_of_last_commit else _compute_first_delays_ms(subtopology.plan)
         ancestors: dict[Node, set[Node]] = {}
         for node, operator in self._operators.items():  # parents come first
             ancestors[node] = set(node.parents).union(*(ancestors[parent] for parent in node.parents))
@@ -106,8 +131,9 @@ class Graces:
             if entry and is_of_last_commit:
                 before = Progress(entry["grace_ms"], entry["delay_ms"], entry["reached_ms"], entry["closed_ms"])
             else:
-                first_grace_ms = _get_first_grace_ms(subtopology, node, grace_ms)
-                before = Progress(first_grace_ms, delay_ms, self._time.now_ms, entry.get("closed_ms"))
+                first_grace_ms = _get_first_grace_ms(subtopology.plan, node, grace_ms)
+                first_delay_ms = first_delays_ms.get(node.name, delay_ms)
+                before = Progress(first_grace_ms, first_delay_ms, self._time.now_ms, entry.get("closed_ms"))
             progress = before.continue_with(grace_ms, delay_ms)
             self._progress[name] = progress
             self._holders[name] = [self._operators[ancestor] for ancestor in ancestors[node] if ancestor.delay]

@@ -10,21 +10,23 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from random import Random
 from typing import Any, NamedTuple
 
 import orjson
 import pytest
 
-from redbroker import RedBroker, hopping, session, sliding, tumbling
+from redbroker import KafkaError, RedBroker, hopping, session, sliding, tumbling
 from redbroker.app.testing.app_test import MemoryConnection
 from redbroker.client.clock import ManualClock
 from redbroker.engine.keys import TaskKeys
 from redbroker.engine.streams.applications import Applications
 from redbroker.settings.config import Settings
+from redbroker.streams.run.operators import time_windows
 from tests.streams.results.reading import run_on_virtual_time
 from tests.support.apps import instance_of
-from tests.support.repetitions import seeds
+from tests.support.repetitions import in_long, seeds
 from tests.support.servers import Server
 from tests.support.streams import until_settled, values
 
@@ -275,6 +277,15 @@ def test_joins_of_streams(how: str, seed: int) -> None:
     assert len(must_be_counted & late_events) <= outcome.late_count <= len(late_events)
 
 
+@pytest.mark.parametrize("hours", [23, 40], ids=["still stored", "deleted"])
+def test_a_record_that_came_out_alone_finds_no_partner_later(hours: int) -> None:
+    before = [Event("a", "x", START_MS + 10 * STEP_MS, 0), Event("a", "y", START_MS + hours * STEP_MS, 0)]
+    runs = [Run(0, before), Run(50 * STEP_MS, [Event("b", "x", START_MS + 11 * STEP_MS, 0)])]
+    outcome = run_in_memory(declare_join("left", NEAR), runs)
+    assert outcome.results == [["x", before[0].time_ms, None]]
+    assert outcome.late_count == 1
+
+
 @pytest.mark.parametrize("is_of_0_9", [False, True])
 def test_a_join_finds_its_records_after_the_grace_has_grown_far_beyond_its_window(is_of_0_9: bool) -> None:
     time_ms = START_MS + 12_345
@@ -320,18 +331,41 @@ def test_windows_downstream_get_each_result_once(has_other_key: bool, seed: int)
     assert collect_last(outcome.results, "final") == totals
 
 
-@SEEDS
-def test_windows_whose_input_is_delayed_for_longer_do_not_open_again(seed: int) -> None:
+@pytest.mark.parametrize("is_of_0_9", [False, True])
+@pytest.mark.parametrize("seed", [6, *in_long(*range(7, 20))])
+def test_windows_whose_input_is_delayed_for_longer_do_not_open_again(seed: int, is_of_0_9: bool) -> None:
     """Records without a partner come after the grace. Late ones come at once, with their old times."""
 
     def declare(app: RedBroker, grace: timedelta) -> None:
         pairs = app.stream("a").join(app.stream("b"), lambda a, b: 1, within=NEAR, grace=grace, how="left")
-        both = pairs.select_key(lambda key, value: key).merge(app.stream("c"))
+        both = pairs.repartition().merge(app.stream("c"))
         send_windows(both.group_by_key().windowed_by(tumbling(NEAR)).final().count())
 
-    outcome = run_in_memory(declare, draw_runs(seed, "aac", may_go_back=False))
+    first, *others = draw_runs(seed, "aac", may_go_back=False)
+    outcome = run_in_memory(declare, [first._replace(is_of_0_9=is_of_0_9), *others])
     counts = collect_last(outcome.results, "final")
     assert sum(counts.values()) >= sum(event.is_in_time for event in outcome.events if event.topic == "a")
+
+
+def test_results_that_were_due_when_the_app_stopped_are_not_late(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The stream time has jumped and is stored, but most results of the closed windows have not come out yet."""
+    monkeypatch.setattr(time_windows, "RESULTS_MAX", 1)
+
+    def declare(app: RedBroker, grace: timedelta, failing_key: str = "") -> None:
+        counts = app.stream("a").group_by_key().windowed_by(tumbling(NEAR, grace=grace)).final().count()
+        checked = counts.map(lambda window, count: count // (window.key != failing_key))
+        days = checked.group_by_key().windowed_by(tumbling(SIZE)).final().count()
+        days.map(lambda window, count: ["day", window.start_ms]).to("out")
+
+    async def run() -> int:
+        async with MemoryConnection(ManualClock(END_MS), Settings(num_partitions=1)) as connection:
+            events = [Event("a", key, START_MS, 0) for key in "xyz"] + [Event("a", "end", START_MS + 9 * SIZE_MS, 0)]
+            with pytest.raises(KafkaError, match="ZeroDivisionError"):
+                await run_app(connection, partial(declare, failing_key="y"), [Run(0, events)])
+            outcome = await run_app(connection, declare, [Run(STEP_MS, [Event("a", "end", END_MS, 0)])])
+            return outcome.results.count(["day", START_MS])
+
+    assert run_on_virtual_time(run()) == 3
 
 
 async def test_on_a_real_server(valkey: Server) -> None:

@@ -60,3 +60,14 @@ async def test_as_a_dictionary(valkey: Server, monkeypatch: pytest.MonkeyPatch, 
                 timers.saved()
                 if dice.random() < 0.2:
                     timers = opened()  # another process takes the task
+
+
+async def test_postponed_timers_come_in_the_order_of_their_new_times(engine: Engine) -> None:
+    keys = TaskKeys("rb", "test", "in", 0)
+    timers = Timers(StateReads(engine.storage, keys, lambda values: False), keys.timers("t"), is_new=True)
+    for member, time_ms in (b"10", 40), (b"20", 20), (b"30", 30):  # only the first has the new grace of 30 ms
+        timers.put(member, time_ms)
+    timers.postpone_to(lambda member: int(member) + 30)
+    assert await timers.pop_due(55, max_count=1) == [(40, b"10")]
+    assert await timers.pop_due(55, max_count=9) == [(50, b"20")]
+    assert timers.next_due_ms == 60
