@@ -43,7 +43,7 @@ from redbroker.client.types import Sent
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.jobs.records import list_priority_topics
 from redbroker.settings.config import SettingsError
-from redbroker.streams.state.query import Query
+from redbroker.streams.run.query import Query
 from redbroker.streams.state.values.query_types import QueryTypes
 
 if TYPE_CHECKING:

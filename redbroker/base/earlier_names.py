@@ -95,7 +95,7 @@ MOVED: Mapping[str, str] = {
     "streams.run.tasks.sizes": "streams.sizes",
     "streams.run.tasks.upstream": "streams.upstream",
     "streams.state.description": "streams.description",
-    "streams.state.query": "streams.query",
+    "streams.run.query": "streams.query",
     "streams.state.values.first_result": "streams.values.first_result",
     "streams.state.values.windowed_key": "streams.windowed_key",
 }

@@ -43,15 +43,20 @@ def draw_plan(application: Application) -> str:
     lines += [f"  {topic_ids[topic]}([{quote_for_mermaid(topic)}])" for topic in topics]
     for index, part in enumerate(_list_used_parts(application)):
         headline = str(part).splitlines()[0]
-        lines.append(f"  s{index}[{quote_for_mermaid(headline, *_describe_operations(part))}]")
+        lines.append(f"  s{index}[{quote_for_mermaid(headline, *_add_bullets(_describe_operations(part)))}]")
         for source in _list_sources(part):
             arrow = "==>" if source.plan is not None and source.plan.is_awaited else "-->"
             if notes := _describe_source(source, senders):
-                arrow += f"|{quote_for_mermaid(*notes)}|"
+                arrow += f"|{quote_for_mermaid(*_add_bullets(notes))}|"
             lines.append(f"  {topic_ids[str(source.topic)]} {arrow} s{index}")
         written_topics = {operation.topic for operation in part.operations if operation.parents and operation.topic}
         lines += [f"  s{index} --> {topic_ids[topic]}" for topic in sorted(written_topics)]
     return "\n".join(lines)
+
+
+def _add_bullets(notes: list[str]) -> list[str]:
+    """Show where each note begins, because Mermaid wraps long lines."""
+    return [f"• {note}" for note in notes]
 
 
 def _list_used_parts(application: Application) -> list[SubtopologyDescription]:

@@ -14,7 +14,7 @@ from redbroker.base.background import get_running_loop_or_none
 from redbroker.client.connection import Connection
 from redbroker.engine.interface import require_redis
 from redbroker.streams.declare.topology import find_plan
-from redbroker.streams.state.query import StoreReads, Stores
+from redbroker.streams.run.query import StoreReads, Stores
 
 if TYPE_CHECKING:
     from redbroker.app.config import AppConfig

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
-    from redbroker.streams.state.query import StoreLocation, Stores
+    from redbroker.streams.run.query import StoreLocation, Stores
 
 
 class DistantStores:

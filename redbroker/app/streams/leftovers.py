@@ -15,7 +15,7 @@ from redbroker.engine.groups.maintenance import require_empty
 from redbroker.engine.keys import TaskKeys
 from redbroker.streams.plan.continuation import build_refusal
 from redbroker.streams.plan.nodes import StoreFormat
-from redbroker.streams.state.query import Query, StoreLocation
+from redbroker.streams.run.query import Query, StoreLocation
 from redbroker.streams.state.values.serdes import BYTES, Serde
 from redbroker.streams.state.values.stored_fields import ChangedClass
 from redbroker.streams.state.values.windowed_key import remove_type_name

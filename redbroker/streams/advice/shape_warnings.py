@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.advice import Advice, Finding
 from redbroker.streams.advice.join_shapes import list_lookup_warnings, list_window_join_warnings
+from redbroker.streams.plan.deadlines import find_deadlines
 from redbroker.streams.plan.delays import list_senders
 from redbroker.streams.plan.layout.cutting import list_uncertain_topics, list_uncut_joins
 from redbroker.streams.plan.timing import Timing, needs_time_order
-from redbroker.streams.run.tasks.deadlines import find_deadlines
 
 if TYPE_CHECKING:
     from redbroker.streams.plan.nodes import Node

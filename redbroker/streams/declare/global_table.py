@@ -20,7 +20,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.streams.advice.key_forms import KeyFormCheck
 from redbroker.streams.declare.flow import K, V
 from redbroker.streams.run.functions import call_for_each_row
-from redbroker.streams.state.query import Query, Stores
+from redbroker.streams.run.query import Query, Stores
 from redbroker.streams.state.stores.view import RowLookup
 
 if TYPE_CHECKING:

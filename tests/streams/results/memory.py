@@ -6,8 +6,8 @@ import random
 import re
 
 from redbroker import RedBroker
+from redbroker.streams.plan.deadlines import find_deadlines
 from redbroker.streams.plan.timing import Timing
-from redbroker.streams.run.tasks.deadlines import find_deadlines
 from tests.streams.results.program import Program
 from tests.streams.results.reading import START, START_MS, Reader, run_on_virtual_time
 from tests.streams.results.script import load_function, write_declarations, write_feed

@@ -21,9 +21,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.streams.state.stream_time import Held
 
 if TYPE_CHECKING:
+    from redbroker.streams.plan.deadlines import Deadlines
     from redbroker.streams.plan.nodes import Source, Subtopology
     from redbroker.streams.plan.timing import Timing
-    from redbroker.streams.run.tasks.deadlines import Deadlines
 
 
 STUCK_S = 15.0

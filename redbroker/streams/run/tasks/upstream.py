@@ -17,8 +17,8 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.engine.keys import TaskKeys
+from redbroker.streams.plan.deadlines import find_deadlines, find_overtakable
 from redbroker.streams.plan.timing import Timing
-from redbroker.streams.run.tasks.deadlines import find_deadlines, find_overtakable
 from redbroker.streams.run.tasks.inputs import LIVE_MS
 from redbroker.streams.run.tasks.log_ends import get_topic, load_end_offsets
 from redbroker.streams.run.tasks.row_limits import RowLimits

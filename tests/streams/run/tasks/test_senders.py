@@ -18,9 +18,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker import RedBroker
+from redbroker.streams.plan.deadlines import find_deadlines
 from redbroker.streams.plan.nodes import Subtopology
 from redbroker.streams.plan.timing import Timing
-from redbroker.streams.run.tasks.deadlines import find_deadlines
 from redbroker.streams.run.tasks.senders import CatchUpTracker, DelayedResults, Survey, TaskSnapshot
 from redbroker.streams.state.stream_time import Limit, StreamTime
 

@@ -60,8 +60,8 @@ class StoreLocation(NamedTuple):
 
     values        one value per key, with its timestamp as a prefix
     states        one value per key, without a timestamp
-    windows       a hash for each window, see window_store.py
-    key-windows   all windows of a key in one value, see key_window.py
+    windows       a hash for each window, see state/stores/window_store.py
+    key-windows   all windows of a key in one value, see state/stores/key_window.py
     """
 
     kind: str

@@ -1,13 +1,14 @@
 """Until when the operations behind an internal topic can still use a result that a quiet partition holds back.
 
 To get that result, the partition must move on, which can make its own next records late. So it does that only at the
-result's *deadline*: the stream time of the readers from which on the result itself would be lost (`senders.py`).
+result's *deadline*: the stream time of the readers from which on the result itself would be lost. See
+`run/tasks/senders.py`.
 
     windows                      the first window of the result closes
     a join of streams            its `grace` is over
     what depends on the order    with `strict_order` at once. Otherwise never: it takes the result out of order, and
-                                 counts that (`order_check.py`)
-    a lookup                     never: the table keeps the rows that it replaces (`stores/horizon.py`)
+                                 counts that (`advice/order_check.py`)
+    a lookup                     never: the table keeps the rows that it replaces (`state/stores/horizon.py`)
 """
 
 from __future__ import annotations
