@@ -36,13 +36,15 @@ ROWS_ARE_LATER = Advice(
 KEYS_ENCODED_DIFFERENTLY = Advice(
     "redbroker.streams.counts",
     "{count} records found no row in {join}, because their keys are {form}, and those of its table are {row_form}.",
-    fix="give the records keys in the table's form, with select_key(…) before the join.",
+    fix="give the records keys in the table's form, with select_key(…) before the join, and reset the app.",
+    needs_reset=True,
 )
 KEYS_UNRELATED = Advice(
     "redbroker.streams.counts",
     "All {count} records of {join} were dropped, because its table has no row with their keys.",
-    fix="give the records the keys of their rows, with select_key(…) before the join. If it is right that they have no"
-    ' row, use how="left" and filter the results.',
+    fix="give the records the keys of their rows, with select_key(…) before the join, and reset the app. If it is"
+    ' right that they have no row, use how="left" and filter the results.',
+    needs_reset=True,
 )
 
 
