@@ -16,7 +16,7 @@ from types import MappingProxyType
 from typing import Any, cast
 
 from redbroker.streams.plan.graph import Graph
-from redbroker.streams.plan.layout.cycles import Layout, connect
+from redbroker.streams.plan.groups import connect
 from redbroker.streams.plan.nodes import InternalTopic, Node, Source, Subtopology
 from redbroker.streams.state.description import Application
 from redbroker.streams.state.values.own_types import Types
@@ -90,14 +90,14 @@ class Plan:
         return {source.node: self.internal[topic].sink for topic, source in self.sources.items() if source.internal}
 
     @cached_property
-    def layout(self) -> Layout[Node]:
-        """Which sources the stored state keeps together."""
-        return Layout(homes={self.get_node(name): home for name, home in self.homes.items()})
+    def homes_by_node(self) -> dict[Node, str]:
+        """The stored subtopology of each source that has one."""
+        return {self.get_node(name): home for name, home in self.homes.items()}
 
     @cached_property
     def subtopologies(self) -> tuple[Subtopology, ...]:
         """The groups of connected nodes, sorted by name."""
-        subtopologies = map(self._build_subtopology, connect(self.nodes, self.layout).list_all())
+        subtopologies = map(self._build_subtopology, connect(self.nodes, self.homes_by_node).list_all())
         return tuple(sorted(subtopologies, key=lambda subtopology: subtopology.name))
 
     def _build_subtopology(self, group: frozenset[Node]) -> Subtopology:
@@ -112,7 +112,7 @@ class Plan:
 
         A subtopology reads the same partition of all its topics, and a copy keeps each record in its partition.
         """
-        groups = connect(self.nodes, self.layout)
+        groups = connect(self.nodes, self.homes_by_node)
         for source, sink in self.sinks_by_source.items():
             if sink.is_added:
                 groups.merge(sink, source)

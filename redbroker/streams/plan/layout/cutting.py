@@ -6,8 +6,9 @@ from dataclasses import replace
 
 from redbroker.streams.plan.delays import list_senders
 from redbroker.streams.plan.graph import find_node
+from redbroker.streams.plan.groups import connect
 from redbroker.streams.plan.layout.copies import add_copies
-from redbroker.streams.plan.layout.cycles import Layout, connect, find_cyclic, plan_cuts
+from redbroker.streams.plan.layout.cycles import Layout, find_cyclic, plan_cuts
 from redbroker.streams.plan.nodes import Node
 from redbroker.streams.plan.plan import Plan
 
@@ -16,7 +17,7 @@ def cut_cycles(plan: Plan, layout: Layout[Node]) -> Plan:
     """Return the plan with the copies that cut its cycles, as far as the stored `layout` allows that."""
     cyclic = _find_timed_cycles(plan, layout)
     cuts = plan_cuts(plan.nodes, _list_internal_topics(plan), cyclic, layout)
-    groups = connect(plan.nodes, layout)
+    groups = connect(plan.nodes, layout.homes)
     divided = cyclic.union(*(groups.get(node) for group in cuts for node in group))
 
     draft = plan.make_draft()
@@ -56,13 +57,13 @@ def list_uncertain_topics(plan: Plan) -> list[str]:
     These topics are part of a cycle that was not cut, so their readers cannot wait for their senders.
     """
     sources = [source for subtopology in plan.subtopologies for source in subtopology.sources]
-    cyclic = _find_timed_cycles(plan, plan.layout)
+    cyclic = _find_timed_cycles(plan, Layout(homes=plan.homes_by_node))
     return [source.topic for source in sources if source.internal and not source.is_awaited and source.node in cyclic]
 
 
 def list_uncut_joins(plan: Plan) -> list[str]:
     """Return the names of the operations that close the cycles of the uncertain topics."""
-    cyclic = _find_timed_cycles(plan, plan.layout)
+    cyclic = _find_timed_cycles(plan, Layout(homes=plan.homes_by_node))
     cuts = plan_cuts(plan.nodes, _list_internal_topics(plan), cyclic, Layout())
     children = {child for connections in cuts.values() for _, child in connections}
     if not children:  # the cycle passes topics that only the stored state keeps in one subtopology

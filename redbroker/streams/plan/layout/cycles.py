@@ -11,56 +11,12 @@ The graph of nodes has no cycles. But connected nodes share a task, and a task c
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import permutations
-from typing import Generic, Protocol, Self, TypeVar
+from typing import Generic
 
-
-class HasParents(Protocol):
-    """A node of a graph."""
-
-    @property
-    def parents(self) -> tuple[Self, ...]:
-        """The nodes whose records it gets within a task."""
-
-
-N = TypeVar("N", bound=HasParents)
-
-
-class Groups(Generic[N]):
-    """Groups of connected nodes, and the internal topics between them. At first, each node is a group of its own.
-
-    topics   for each internal topic: a node in the group that writes it, and one in the group that reads it
-    """
-
-    def __init__(self, nodes: Iterable[N], topics: Iterable[tuple[N, N]] = ()) -> None:
-        self._groups = {node: frozenset([node]) for node in nodes}
-        self.topics = list(topics)
-
-    def get(self, node: N) -> frozenset[N]:
-        """Return the group of a node."""
-        return self._groups[node]
-
-    def list_all(self) -> list[frozenset[N]]:
-        """Return each group once."""
-        return list(dict.fromkeys(self._groups.values()))
-
-    def merge(self, *nodes: N) -> None:
-        """Make one group of the groups of these nodes."""
-        merged = frozenset[N]().union(*map(self.get, nodes))
-        self._groups |= dict.fromkeys(merged, merged)
-
-    def find_downstream(self, node: N) -> set[N]:
-        """Return the nodes of all groups that the group of `node` reaches through at least one internal topic."""
-        downstream: set[N] = set()
-        senders = [self.get(node)]
-        for group in senders:  # the loop appends the groups that it has yet to visit
-            for writer, reader in self.topics:
-                if writer in group and reader not in downstream:
-                    downstream |= self.get(reader)
-                    senders.append(self.get(reader))
-        return downstream
+from redbroker.streams.plan.groups import Groups, N, connect, list_shared_sources
 
 
 @dataclass
@@ -96,14 +52,6 @@ class Layout(Generic[N]):
             uncopyable={nodes[node] for node in self.uncopyable},
         )
 
-    def list_shared_sources(self) -> list[list[N]]:
-        """Return the sources of each stored group. They stay together, even if nothing joins them any more."""
-        sources: dict[str, list[N]] = {}
-        for node, home in self.homes.items():
-            if not node.parents:
-                sources.setdefault(home, []).append(node)
-        return list(sources.values())
-
     def rate_new_copy(self, parent: N, child: N) -> int:
         """Return 2 if a new copy of `parent` has all that `child` needs, 1 if it can fetch the rest, or else 0."""
         if (parent, child) not in self.incomplete:
@@ -115,21 +63,11 @@ class Layout(Generic[N]):
         return min((self.homes[node] for node in group if node in self.homes and not node.parents), default="")
 
 
-def connect(nodes: Sequence[N], layout: Layout[N], topics: Iterable[tuple[N, N]] = ()) -> Groups[N]:
-    """Return the groups in which each node is together with all its parents, and each source with those of its home."""
-    groups = Groups(nodes, topics)
-    for sources in layout.list_shared_sources():
-        groups.merge(*sources)
-    for node in nodes:
-        groups.merge(node, *node.parents)
-    return groups
-
-
 def find_cyclic(
     nodes: Sequence[N], topics: Sequence[tuple[N, N]], layout: Layout[N], upstream_of: Collection[N]
 ) -> set[N]:
     """Return the nodes of each group that sends to itself, if it has or reaches one of the nodes `upstream_of`."""
-    groups = connect(nodes, layout, topics)
+    groups = connect(nodes, layout.homes, topics)
     cyclic: set[N] = set()
     for group in groups.list_all():
         downstream = groups.find_downstream(next(iter(group)))
@@ -149,7 +87,7 @@ def plan_cuts(
     cut off. The remaining parents reach none of the others, so merging their groups closes no cycle.
     """
     groups = Groups(nodes, topics)
-    for sources in layout.list_shared_sources():
+    for sources in list_shared_sources(layout.homes):
         groups.merge(*sources)
     cuts: list[tuple[N, N]] = []
     for node in nodes:
@@ -191,7 +129,7 @@ def _choose_cut_parents(node: N, groups: Groups[N], layout: Layout[N], *, is_cyc
 
     A stored copy stays. Where a new one would lack rows, the cycle is left as it is. Two stored groups cannot merge, so
     between them the parent with the better copy is cut: a complete one, or else one that fetches the rows it lacks.
-    If neither is possible, `continuation.py` refuses the start.
+    If neither is possible, `plan/continuation.py` refuses the start.
     """
     parents = list(dict.fromkeys(node.parents))
     for parent, other in permutations(parents, 2):

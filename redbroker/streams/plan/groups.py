@@ -1,0 +1,74 @@
+"""Groups of connected nodes. Each group of a plan is a subtopology."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Generic, Protocol, Self, TypeVar
+
+
+class HasParents(Protocol):
+    """A node of a graph."""
+
+    @property
+    def parents(self) -> tuple[Self, ...]:
+        """The nodes whose records it gets within a task."""
+
+
+N = TypeVar("N", bound=HasParents)
+
+
+class Groups(Generic[N]):
+    """Groups of connected nodes, and the internal topics between them. At first, each node is a group of its own.
+
+    topics   for each internal topic: a node in the group that writes it, and one in the group that reads it
+    """
+
+    def __init__(self, nodes: Iterable[N], topics: Iterable[tuple[N, N]] = ()) -> None:
+        self._groups = {node: frozenset([node]) for node in nodes}
+        self.topics = list(topics)
+
+    def get(self, node: N) -> frozenset[N]:
+        """Return the group of a node."""
+        return self._groups[node]
+
+    def list_all(self) -> list[frozenset[N]]:
+        """Return each group once."""
+        return list(dict.fromkeys(self._groups.values()))
+
+    def merge(self, *nodes: N) -> None:
+        """Make one group of the groups of these nodes."""
+        merged = frozenset[N]().union(*map(self.get, nodes))
+        self._groups |= dict.fromkeys(merged, merged)
+
+    def find_downstream(self, node: N) -> set[N]:
+        """Return the nodes of all groups that the group of `node` reaches through at least one internal topic."""
+        downstream: set[N] = set()
+        senders = [self.get(node)]
+        for group in senders:  # the loop appends the groups that it has yet to visit
+            for writer, reader in self.topics:
+                if writer in group and reader not in downstream:
+                    downstream |= self.get(reader)
+                    senders.append(self.get(reader))
+        return downstream
+
+
+def list_shared_sources(homes: Mapping[N, str]) -> list[list[N]]:
+    """Return the sources of each stored group. They stay together, even if nothing joins them any more."""
+    sources: dict[str, list[N]] = {}
+    for node, home in homes.items():
+        if not node.parents:
+            sources.setdefault(home, []).append(node)
+    return list(sources.values())
+
+
+def connect(nodes: Sequence[N], homes: Mapping[N, str], topics: Iterable[tuple[N, N]] = ()) -> Groups[N]:
+    """Return the groups in which each node is together with all its parents, and each source with those of its home.
+
+    `homes` has the name of the stored group of each node that has one.
+    """
+    groups = Groups(nodes, topics)
+    for sources in list_shared_sources(homes):
+        groups.merge(*sources)
+    for node in nodes:
+        groups.merge(node, *node.parents)
+    return groups
