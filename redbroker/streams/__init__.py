@@ -6,7 +6,7 @@
     plan/      what is computed from the graph and the stored layout, before an app runs
     state/     what Redis keeps: stores, the stream time, and the description of the app
 
-`redbroker/app/streams/runner.py` assigns the tasks to processes.
+`redbroker/app/streams/runner.py` assigns the tasks to processes. docs/internals/streams.md has a worked example.
 """
 
 from redbroker.base.earlier_names import keep_import_paths

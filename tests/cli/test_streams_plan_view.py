@@ -67,6 +67,6 @@ def test_a_name_cannot_break_the_flowchart() -> None:
     assert draw_plan(app.topology.describe()).splitlines() == [
         "flowchart TD",
         '  t0(["end"])',
-        '  s0["subtopology end<br>• #34;a#34; #60;b#62; holds results back until they are due"]',
+        '  s0["subtopology end<br>#8226; #34;a#34; #60;b#62; holds results back until they are due"]',
         "  t0 --> s0",
     ]

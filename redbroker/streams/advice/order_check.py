@@ -3,8 +3,8 @@
     partition 0   result 12:00 ── result 12:01 ──────────────────► process, to_table or ttl
     partition 1   (no records) ────────────────── result 12:00 ──┘
 
-Such a result is still processed. With `strict_order`, the quiet partition sends it in time (`deadlines.py`). The check
-runs then too: a producer that is behind can still cause a result whose time has passed.
+Such a result is still processed. With `strict_order`, the quiet partition sends it in time (`plan/deadlines.py`).
+The check runs then too: a producer that is behind can still cause a result whose time has passed.
 
 Any other operation with `ttl` counts only the records that are so far out of order that they expire at once.
 """

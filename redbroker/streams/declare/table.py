@@ -402,7 +402,7 @@ class Table(Flow[K, V]):
         answer   stores the subscription, and responds with the other row, now and whenever that row changes
         join     joins each response with the row of this table
 
-        operators/foreign_key.py explains the protocol.
+        run/operators/foreign_key.py explains the protocol.
         """
         app = self._app
         label = name or self._app.topology.new_name("foreign-join")

@@ -40,7 +40,7 @@ class Delay(NamedTuple):
 class StoreFormat:
     """What other processes need to read a store, for `app.query`.
 
-    kind     `values`: one value per key. Others are listed in `query.py`
+    kind     `values`: one value per key. Others are listed in `run/query.py`
     window   what the windows depend on, such as their size. With another one, the stored state is not usable
     """
 

@@ -12,7 +12,7 @@ task upstream which has more to process:
 
 The rule: a task's time passes T, and it takes a record with the time T, only when each of its inputs is known to have
 nothing earlier, as of a moment after that T was written. For an internal topic, that includes the results that its
-senders hold back (`tasks/senders.py`).
+senders hold back (`run/tasks/senders.py`).
 
 Whether a record is late depends on the task upstream that first read it, and on what is closed already. So a replay
 drops no record that was in time in the live run.
@@ -108,7 +108,7 @@ class StreamTime:
     """
 
     def __init__(self, fields: Mapping[str, bytes], *, internal: bool) -> None:
-        """Continue with the times in `fields`, the task's hash in Redis (see keys.py).
+        """Continue with the times in `fields`, the task's hash in Redis (see engine/keys.py).
 
         `internal` says that the task reads internal topics whose senders limit its stream time.
         """

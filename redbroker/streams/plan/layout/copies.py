@@ -63,7 +63,7 @@ def _choose_name(draft: Graph, connections: list[tuple[Node, Node]], layout: Lay
 def _is_partial(name: str, connections: list[tuple[Node, Node]], layout: Layout[Node], home: str) -> bool:
     """Return whether a copy lacks rows, and may fetch them for all these connections.
 
-    If it lacks rows and one of them does not allow that, `continuation.py` refuses the start.
+    If it lacks rows and one of them does not allow that, `plan/continuation.py` refuses the start.
     """
     incomplete = layout.incomplete.intersection(connections)
     is_stored = name in layout.taken_names

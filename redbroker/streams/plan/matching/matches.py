@@ -56,7 +56,7 @@ def match_nodes(
 
     `used` are the nodes of the previous topology, and `unused` those that only earlier ones had. Nodes are matched
     first by the names that the application has given them, then by the operations around them, and last by generated
-    names such as `count-1`. A copy that continues has got its previous name from `stored_layout.py`.
+    names such as `count-1`. A copy that continues has got its previous name from `plan/stored_layout.py`.
 
     `stored_as` is a node's name in Redis. Its `rivals` are the old nodes that it may have been, if that is ambiguous.
     """

@@ -27,7 +27,7 @@ def is_numbered(node: StatefulNode) -> bool:
 
 
 def is_copy(node: Operation | StatefulNode) -> bool:
-    """Return whether a node is part of a copy that the start has added: see `layout/cycles.py`."""
+    """Return whether a node is part of a copy that the start has added: see `plan/layout/cycles.py`."""
     return "original" in node.arguments
 
 

@@ -1,4 +1,4 @@
-"""Sends the records of a task to the task with the same partition in another subtopology: see `layout/cycles.py`."""
+"""Sends the records of a task to the same partition of another subtopology: see `plan/layout/cycles.py`."""
 
 from __future__ import annotations
 

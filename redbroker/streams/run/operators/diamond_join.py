@@ -5,8 +5,8 @@
            └─► map ────┘
 
 When the change of one side arrives, the other table may have its new row already, although that change is still on its
-way. So the join collects the changes that a record causes, and makes one change of them. `tasks/diamonds.py` says when
-it has all of them.
+way. So the join collects the changes that a record causes, and makes one change of them. `run/tasks/diamonds.py` says
+when it has all of them.
 """
 
 from __future__ import annotations

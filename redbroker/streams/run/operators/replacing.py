@@ -30,7 +30,7 @@ class Replacing(Operator):
         self._reads = task.reads
         self._store = store
         self._key = key
-        self._is_journaled = False  # whether a mixed batch needs the writes, too: see journal.py
+        self._is_journaled = False  # whether a mixed batch needs the writes, too: see state/stores/journal.py
         self._replaced = replaced
 
     async def process(self, records: Records) -> None:

@@ -32,7 +32,7 @@ CREATED_MAX = 1_000
 class Sink(Operator):
     """Sends records to a topic. The key decides the partition, as for any producer; all windows of a key go to one.
 
-    In an `internal` topic, each record carries its stream time, and the reading task sorts by it (`stream_time.py`).
+    In an `internal` topic, each record carries its stream time, and the reader sorts by it (`state/stream_time.py`).
     But that time can go back, for example with live records of several tasks, and a change of a row must not be sorted
     before the previous change. `Pipeline` sets two attributes for such a topic:
 

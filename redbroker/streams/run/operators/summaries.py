@@ -6,7 +6,7 @@ that they forward. A stored state has a form that `Types.value` decodes as the r
     min, max, top, a sum of ints   the result itself
     other sums, mean               @[["float"],"2 0 0 5"]⏎2.5    decoders ignore the `Total` after the type's name
 
-The functions are closures, because `fingerprint.py` finds the application's functions only there.
+The functions are closures, because `plan/fingerprint.py` finds the application's functions only there.
 """
 
 from __future__ import annotations

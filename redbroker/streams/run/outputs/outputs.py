@@ -45,7 +45,7 @@ class Outputs:
     """Collects the records that a task sends, until its next commit adds them to the task's outbox in Redis."""
 
     def __init__(self, engine: Engine, keys: TaskKeys, partition: int, fields: Mapping[str, bytes]) -> None:
-        """Continue with what the task's last commit has stored in `fields`, its hash in Redis (see keys.py):
+        """Continue with what the task's last commit has stored in `fields`, its hash in Redis (see engine/keys.py):
 
         producer                  the task's producer id
         out <topic> <partition>   the next sequence number for that partition

@@ -201,7 +201,7 @@ class Commits:
 def _build_progress_fields(
     positions: Mapping[str, Position], orders: Mapping[str, str], time: StreamTime, next_due_ms: float | None
 ) -> list[Any]:
-    """Return the names and values of the fields that say how far a task is (see keys.py), for an HSET.
+    """Return the names and values of the fields that say how far a task is (see engine/keys.py), for an HSET.
 
     `next_due_ms` is None if no other task needs it.
     """

@@ -85,7 +85,7 @@ class DueOrder:
 
 
 def _needs_order(holder: Node) -> bool:
-    """Return False for a store with `ttl` whose rows may expire after a batch: see `layout/expiry_order.py`."""
+    """Return False for a store with `ttl` whose rows may expire after a batch: see `plan/layout/expiry_order.py`."""
     return holder.is_timed or not holder.arguments.get("ttl")
 
 

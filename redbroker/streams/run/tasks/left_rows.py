@@ -1,4 +1,4 @@
-"""The rows whose last change was left out, with the values that later operations still have: see tasks/left_out.py.
+"""The rows whose last change was left out, with the values that later operations still have: see run/tasks/left_out.py.
 
 A row of a group is known by a header. Without it, as from an app that stopped at failures, it is known by its value.
 So the value of a row with a header also has a field, which names that of the row: the next change may have no header.

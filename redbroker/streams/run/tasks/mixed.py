@@ -5,7 +5,7 @@ payments     4      7 8           topic, most would have one record. So each ope
 
 Each record has a position: when it would be processed, one by one. Its results have the same position, or one just
 after it if an operation has several next ones. Where branches meet, records are sorted by position, and joins read
-tables as they were there (`stores/journal.py`).
+tables as they were there (`state/stores/journal.py`).
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A task that has more to process holds its readers at its own time. One that is at the end of its topics holds back only
 the results that are not due yet, such as those of open windows. No record may come that makes them due. So it follows
 the *shared time*: the largest one among the tasks whose records meet these results. Its producer may only be behind, so
-it follows as late and as little as it can: only for results that have reached their deadline (`deadlines.py`).
+it follows as late and as little as it can: only for results that have reached their deadline (`plan/deadlines.py`).
 
     sales:0 ─► task 0, at 12:05 ─────────────────────────────────────┐
     sales:1 ─► task 1, at its end, with a window that closes at 12:01 ─┴─► the reader waits, until task 1 has followed

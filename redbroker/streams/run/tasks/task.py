@@ -242,7 +242,7 @@ class Task:
         return {topic: positions.get(topic) for topic in topics}
 
     async def _create_context(self, fields: Mapping[str, bytes]) -> OperatorContext:
-        """Create what the operators share, from the `fields` of the stored task (see keys.py)."""
+        """Create what the operators share, from the `fields` of the stored task (see engine/keys.py)."""
         self.counts.begin(self.keys.task, fields.get("dropped"), fields.get("unmatched"))
         stream_time = StreamTime(fields, internal=bool(self.awaited_topics))
         reads = StateReads(self._engine.storage, self.keys, self._cache.is_exceeded)

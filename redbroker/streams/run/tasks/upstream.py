@@ -1,4 +1,4 @@
-"""Reads how far other tasks are, and sets how far the tasks of this process can go (`stream_time.py`).
+"""Reads how far other tasks are, and sets how far the tasks of this process can go (`state/stream_time.py`).
 
 All tasks store their offsets and stream time in Redis, so any process can read them there. `senders.py` has the rules.
 
@@ -228,7 +228,7 @@ def _get_latest_ms(task: Task) -> int:
 def _decode_snapshot(
     stored: dict[str, bytes | None], outbox_size: int, input_topics: Sequence[str], output_topics: Sequence[str]
 ) -> TaskSnapshot:
-    """Make a snapshot of the fields of a task's hash (see keys.py)."""
+    """Make a snapshot of the fields of a task's hash (see engine/keys.py)."""
     commit = int(stored["commit"] or 0)
     delayed = {}
     for topic in output_topics:

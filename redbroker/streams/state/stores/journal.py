@@ -1,4 +1,4 @@
-"""What a batch has written to tables, so that a join can read them as they were at each record (`tasks/mixed.py`)."""
+"""What a batch has written to tables, so that a join reads them as they were at each record (`run/tasks/mixed.py`)."""
 
 from __future__ import annotations
 
