@@ -8,7 +8,7 @@ from redbroker import Admin, KafkaError, RedBroker, tumbling
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.positions import Position
 from redbroker.admin.streams import reset_application
-from redbroker.streams.state import query
+from redbroker.streams.run import query
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
