@@ -49,7 +49,7 @@ async def test_the_second_window_waits_for_results_that_take_several_commits(
 ) -> None:
     monkeypatch.setattr(time_windows, "RESULTS_MAX", 2)
     add_up_twice(app, tumbling("1d"), tumbling("1d"))
-    hours = range(0, 73)
+    hours = range(73)
     async with app.test() as t:
         async with t.backlog():
             for hour in hours:

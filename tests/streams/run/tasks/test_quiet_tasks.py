@@ -52,6 +52,9 @@ SHAPES: dict[str, Callable[[Any, Callable[[str], Any]], Any]] = {
     "sliding": lambda events, read: count_final(events, sliding("1m")),
     "session": lambda events, read: count_final(events, session("1m")),
     "left join": lambda events, read: events.join(read("others"), pair, how="left", within="1m"),
+    "delayed lookup": lambda events, read: events.join(
+        read("rows").to_table(history="1h"), pair, how="left", grace="1m"
+    ),
     "ttl": lambda events, read: events.group_by_key().count(ttl="3m").to_stream(),
     "timer, then a new key": lambda events, read: (
         events.process(restart_timer, on_timer=report_silence).group_by(lambda one: "all").count().to_stream()
