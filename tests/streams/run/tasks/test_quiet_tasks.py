@@ -44,22 +44,20 @@ def pair(value: int, other: int | None) -> list[int | None]:
     return [value, other]
 
 
-SHAPES: dict[str, Callable[[Any, Callable[[str], Any]], Any]] = {
-    "timer": lambda events, read: events.process(restart_timer, on_timer=report_silence),
-    "periodic timer": lambda events, read: events.process(restart_timer, on_timer=report_again_and_again),
-    "tumbling": lambda events, read: count_final(events, tumbling("1m", grace="10s")),
-    "hopping": lambda events, read: count_final(events, hopping("2m", "1m")),
-    "sliding": lambda events, read: count_final(events, sliding("1m")),
-    "session": lambda events, read: count_final(events, session("1m")),
-    "left join": lambda events, read: events.join(read("others"), pair, how="left", within="1m"),
-    "delayed lookup": lambda events, read: events.join(
-        read("rows").to_table(history="1h"), pair, how="left", grace="1m"
-    ),
-    "ttl": lambda events, read: events.group_by_key().count(ttl="3m").to_stream(),
-    "timer, then a new key": lambda events, read: (
+SHAPES: dict[str, Callable[[Any, RedBroker], Any]] = {
+    "timer": lambda events, app: events.process(restart_timer, on_timer=report_silence),
+    "periodic timer": lambda events, app: events.process(restart_timer, on_timer=report_again_and_again),
+    "tumbling": lambda events, app: count_final(events, tumbling("1m", grace="10s")),
+    "hopping": lambda events, app: count_final(events, hopping("2m", "1m")),
+    "sliding": lambda events, app: count_final(events, sliding("1m")),
+    "session": lambda events, app: count_final(events, session("1m")),
+    "left join": lambda events, app: events.join(app.stream("others"), pair, how="left", within="1m"),
+    "delayed lookup": lambda events, app: events.join(app.table("rows", history="1h"), pair, how="left", grace="1m"),
+    "ttl": lambda events, app: events.group_by_key().count(ttl="3m").to_stream(),
+    "timer, then a new key": lambda events, app: (
         events.process(restart_timer, on_timer=report_silence).group_by(lambda one: "all").count().to_stream()
     ),
-    "timer behind an internal topic, too": lambda events, read: events.merge(read("others").repartition()).process(
+    "timer behind an internal topic, too": lambda events, app: events.merge(app.stream("others").repartition()).process(
         restart_timer, on_timer=report_again_and_again
     ),
 }
@@ -71,12 +69,8 @@ def count_late(app: RedBroker) -> int:
 
 async def list_results(shape: str, partitions: int, *, is_backlog: bool) -> list[Any]:
     """Run an app whose key `QUIET` stops after two minutes, while the other one goes on for half an hour."""
-    app = RedBroker(application_id="test")
-
-    def read(topic: str) -> Any:
-        return app.stream(topic, partitions=partitions)
-
-    SHAPES[shape](read("events"), read).to("results")
+    app = RedBroker(application_id="test", num_partitions=partitions)
+    SHAPES[shape](app.stream("events"), app).to("results")
     sends = [(key, second) for second in range(0, 120, 40) for key in (QUIET, BUSY)]
     sends += [(BUSY, second) for second in (150, 600, 1_800)]
     async with app.test() as t:
@@ -92,6 +86,7 @@ async def list_results(shape: str, partitions: int, *, is_backlog: bool) -> list
                 await t.send("events", 1, key=key)
         await t.advance(5)
         assert count_late(app) == 0
+        assert app.health()["streams"]["tasks"] in (partitions, 2 * partitions)
         return sorted((record.key, repr(record.value)) for record in await t.records("results"))
 
 
