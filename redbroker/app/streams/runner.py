@@ -49,7 +49,6 @@ from redbroker.streams.plan.plan import Plan
 from redbroker.streams.run.batch_size import Turns
 from redbroker.streams.run.counts import COMMITS, Counts
 from redbroker.streams.run.outputs.delivery import SENT
-from redbroker.streams.run.tasks.clocks import AFTER_MAX_MS
 from redbroker.streams.run.tasks.inputs import LIVE_MS
 from redbroker.streams.run.tasks.purge import purge_regularly
 from redbroker.streams.run.tasks.quiet_tasks import QUIET_LOOK_S, QuietTasks
@@ -130,10 +129,7 @@ class StreamRunner(Runner, RebalanceListener):
         self._upstream = Upstream(
             self._engine, application_id, subtopologies, clock.now_ms, in_flight_ms, strict_order=config.strict_order
         )
-        expects_future = config.timestamp_after_max_ms > AFTER_MAX_MS
-        self._quiet_tasks = QuietTasks(
-            self._engine, application_id, subtopologies, clock.now_ms, expects_future=expects_future
-        )
+        self._quiet_tasks = QuietTasks(self._engine, application_id, subtopologies, clock.now_ms)
         self.consumer = Consumer(
             storage=connection,
             group_id=application_id,

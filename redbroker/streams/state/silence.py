@@ -7,12 +7,11 @@
 
 The rule: a task may go to the time that the others had a while ago, if it has processed all its records, and none was
 written since. That while is `QUIET_MS`, plus twice the lag of its last write. So a producer that is behind, but keeps
-sending, sets the time of its partition itself.
+sending, sets the time of its partition itself. And the task stays `STALL_MS` behind the clock, in case it stalls.
 """
 
 from __future__ import annotations
 
-import math
 from collections import deque
 from typing import NamedTuple
 
@@ -20,8 +19,8 @@ QUIET_MS = 4_000
 """How long a partition without lag must be silent. The retries of a producer take less."""
 PATIENCE_MAX_MS = 3_600_000
 """How long a partition with any lag must be silent at most."""
-RECENT_MS = 600_000
-"""A last record that is not older may have just come from a producer that is so far behind."""
+STALL_MS = 900_000
+"""How long a producer of live records can stall without loss, as in a deployment."""
 
 
 class Look(NamedTuple):
@@ -43,28 +42,35 @@ class Look(NamedTuple):
 class Silence:
     """Follows for how long nothing was written to the partition of one task, and what the others did meanwhile.
 
-    lag_ms      how far its last write was behind the time that the others had before it; None if that is unknown
+    lag_ms      how far its last write was behind the time that the others had before it; None if it was not measured
     follow_ms   the stream time up to which the task may release what it holds; -1 if it must not follow
     """
 
     def __init__(self, lag_ms: int | None = None) -> None:
         self.lag_ms = lag_ms
         self.follow_ms = -1
+        self._passed_ms = -1  # the latest time that the others had long enough ago
         self._last_look: Look | None = None
         self._others_before_write_ms: int | None = None  # set until the task has processed that write
         self._waiting: deque[Look] = deque()  # the looks of this silence at which the others had gone on
 
     @property
-    def next_clock_ms(self) -> float:
-        """The time of the clock before which a look cannot raise `follow_ms`."""
-        if not self._waiting:
-            return -math.inf
-        patience_ms = min(QUIET_MS + 2 * (self.lag_ms or 0), PATIENCE_MAX_MS)
-        return self._waiting[0].clock_ms + patience_ms
+    def _patience_ms(self) -> int:
+        """How long the partition must be silent after the others have reached a time."""
+        return min(QUIET_MS + 2 * (self.lag_ms or 0), PATIENCE_MAX_MS)
+
+    def may_reach(self, due_ms: float, others_ms: int, clock_ms: int) -> bool:
+        """Return whether a look could bring `follow_ms` nearer to `due_ms` now. If not, its request can be saved."""
+        if due_ms > others_ms:
+            return False
+        if due_ms <= self._passed_ms:
+            return due_ms <= clock_ms - STALL_MS
+        return not self._waiting or self._waiting[0].clock_ms + self._patience_ms <= clock_ms
 
     def interrupt(self) -> None:
         """Begin the wait again, because a record has arrived, or producers may have been unable to write."""
         self.follow_ms = -1
+        self._passed_ms = -1
         self._waiting.clear()
 
     def observe(self, look: Look) -> None:
@@ -77,22 +83,12 @@ class Silence:
         if not look.is_done:
             self.interrupt()
             return
-        self._measure_lag(look)
-        latest_ms = self._waiting[-1].others_ms if self._waiting else self.follow_ms
+        if self._others_before_write_ms is not None:
+            self.lag_ms = max(0, self._others_before_write_ms - look.own_ms)
+            self._others_before_write_ms = None
+        latest_ms = self._waiting[-1].others_ms if self._waiting else self._passed_ms
         if look.others_ms > latest_ms:
             self._waiting.append(look)
-        while self._waiting and self.next_clock_ms <= look.clock_ms:
-            self.follow_ms = self._waiting.popleft().others_ms
-
-    def _measure_lag(self, look: Look) -> None:
-        """Set `lag_ms` after a write, or if it is unknown. The task must have processed all its records."""
-        others_ms = self._others_before_write_ms
-        self._others_before_write_ms = None
-        if look.own_ms < 0 or (others_ms is None and self.lag_ms is not None):
-            return
-        if others_ms is not None and others_ms >= 0:
-            self.lag_ms = max(0, others_ms - look.own_ms)
-            return
-        # A backlog does not say in which order its partitions were written.
-        age_ms = look.clock_ms - look.own_ms
-        self.lag_ms = age_ms if 0 <= age_ms <= RECENT_MS else 0
+        while self._waiting and self._waiting[0].clock_ms + self._patience_ms <= look.clock_ms:
+            self._passed_ms = self._waiting.popleft().others_ms
+        self.follow_ms = max(-1, min(self._passed_ms, look.clock_ms - STALL_MS))

@@ -17,8 +17,9 @@ HOUR_MS = 3_600_000
 
 @st.composite
 def draw_looks(draw: st.DrawFn) -> list[Look]:
-    """Draw looks at a partition with old records. The others always have a time."""
-    looks = [Look(CLOCK_MS, others_ms=0, own_ms=0, end=1, is_done=True)]
+    """Draw looks at a partition whose first record is old, or live."""
+    start_ms = CLOCK_MS - draw(st.sampled_from([0, 20 * MINUTE_MS, 1_000 * HOUR_MS]))
+    looks = [Look(CLOCK_MS, others_ms=start_ms, own_ms=start_ms, end=1, is_done=True)]
     for _ in range(draw(st.integers(0, 30))):
         last = looks[-1]
         is_written = draw(st.sampled_from([False, False, False, True]))
@@ -44,7 +45,7 @@ def compute_promised_ms(looks: Sequence[Look]) -> int:
         is_silent_since = all(later.is_done and later.end == now.end for later in looks[index:])
         if is_silent_since and now.clock_ms - look.clock_ms >= patience_ms:
             promised_ms = look.others_ms
-    return promised_ms
+    return min(promised_ms, now.clock_ms - 15 * MINUTE_MS)
 
 
 @given(draw_looks())
@@ -55,18 +56,16 @@ def test_a_task_may_follow_exactly_as_far_as_the_model_says(looks: list[Look]) -
         assert silence.follow_ms == compute_promised_ms(looks[:count])
 
 
-@given(lag_s=st.integers(5, 500), interval_share=st.floats(0, 1), first_look_s=st.integers(0, 500))
-def test_a_live_producer_that_sends_once_within_its_lag_is_never_passed(
-    lag_s: int, interval_share: float, first_look_s: int
-) -> None:
-    interval_s = max(1, int(min(lag_s, 100) * interval_share))
+@given(draw_looks())
+def test_no_look_is_saved_that_would_release_a_result(looks: list[Look]) -> None:
     silence = Silence()
-    for second in range(first_look_s, first_look_s + 4 * interval_s):
-        clock_ms = CLOCK_MS + 1_000 * second
-        write_count = second // interval_s
-        own_ms = CLOCK_MS + 1_000 * (write_count * interval_s - lag_s)
-        silence.observe(Look(clock_ms, others_ms=clock_ms, own_ms=own_ms, end=write_count, is_done=True))
-        assert silence.follow_ms == -1
+    for look in looks:
+        silence.observe(look)
+    for pause_ms in 1_000, 4_000, 15 * MINUTE_MS, HOUR_MS:
+        later = looks[-1]._replace(clock_ms=looks[-1].clock_ms + pause_ms)
+        is_wanted = silence.may_reach(later.others_ms, later.others_ms, later.clock_ms)
+        silence.observe(later)
+        assert is_wanted or silence.follow_ms < later.others_ms
 
 
 def test_the_wait_begins_again_after_an_interruption() -> None:

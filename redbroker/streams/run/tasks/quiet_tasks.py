@@ -34,9 +34,8 @@ IDLE_LOOK_S = 10.0
 class QuietTasks:
     """Finds the tasks of this process whose partitions are quiet, and sets how far they may follow the others.
 
-    expects_future   whether times after the clock are right. Otherwise no task follows beyond the clock
-    subtopologies    those that hold results and read a topic of the application. The others have nothing to release,
-                     or get the time of all partitions through their internal topics
+    subtopologies   those that hold results and read a topic of the application. The others have nothing to release,
+                    or get the time of all partitions through their internal topics
     """
 
     def __init__(
@@ -45,13 +44,10 @@ class QuietTasks:
         application_id: str,
         subtopologies: Iterable[Subtopology],
         clock: Callable[[], int],
-        *,
-        expects_future: bool = False,
     ) -> None:
         self._engine = engine
         self._application_id = application_id
         self._clock = clock
-        self._expects_future = expects_future
         self.subtopologies = set(filter(_can_be_quiet, subtopologies))
         self._stored_times: defaultdict[Subtopology, StoredTimes] = defaultdict(StoredTimes)
         self._looked_at: dict[Task, tuple[int, int]] = {}  # the arrivals and the time of the others, at the last look
@@ -78,12 +74,12 @@ class QuietTasks:
         for subtopology in self.subtopologies:
             own_tasks = [task for task in tasks if task.subtopology is subtopology]
             others_ms_by_task |= await self._load_others_ms(subtopology, own_tasks)
-        if not self._expects_future:  # the clock of a producer that is ahead must not reach other partitions
-            others_ms_by_task = {task: min(time_ms, clock_ms) for task, time_ms in others_ms_by_task.items()}
+        # A time from a clock that is ahead would look like a lag of all other partitions.
+        others_ms_by_task = {task: min(time_ms, clock_ms) for task, time_ms in others_ms_by_task.items()}
         facts = {task: (task.arrival_count, others_ms) for task, others_ms in others_ms_by_task.items()}
         changed_tasks = []
         for task, others_ms in others_ms_by_task.items():
-            may_follow = task.next_result_ms <= others_ms and task.time.silence.next_clock_ms <= clock_ms
+            may_follow = task.time.silence.may_reach(task.next_result_ms, others_ms, clock_ms)
             if may_follow or facts[task] != self._looked_at.get(task):
                 changed_tasks.append(task)
         ends = await self._load_ends(changed_tasks)

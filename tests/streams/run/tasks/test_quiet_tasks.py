@@ -84,7 +84,7 @@ async def list_results(shape: str, partitions: int, *, is_backlog: bool) -> list
             for key, second in sends:
                 await t.advance((start_ms - t.clock.now_ms()) // 1_000 + second)
                 await t.send("events", 1, key=key)
-        await t.advance(5)
+        await t.advance(5 if is_backlog else "15m")
         assert count_late(app) == 0
         assert app.health()["streams"]["tasks"] in (partitions, 2 * partitions)
         return sorted((record.key, repr(record.value)) for record in await t.records("results"))
@@ -112,7 +112,7 @@ async def close_and_add_up(t: Any) -> int:
 @pytest.mark.parametrize("seed", seeds(quick=2, total=10))
 async def test_a_producer_that_is_minutes_behind_loses_no_record(app: RedBroker, seed: int) -> None:
     dice = Random(seed)
-    lag_ms = dice.randrange(MINUTE_MS, 8 * MINUTE_MS)
+    lag_ms = dice.randrange(MINUTE_MS, 40 * MINUTE_MS)
     age_ms = 24 * HOUR_MS * (seed % 2)
     sum_minutes(app)
     async with app.test() as t:
@@ -124,6 +124,20 @@ async def test_a_producer_that_is_minutes_behind_loses_no_record(app: RedBroker,
                     pass
             await t.advance(dice.randrange(5, 40))
         assert await close_and_add_up(t) == 24
+
+
+async def test_a_live_producer_that_stalls_for_minutes_loses_no_record(app: RedBroker) -> None:
+    sum_minutes(app)
+    async with app.test() as t:
+        await t.send("events", 1, key=QUIET)
+        buffered_times_ms = []
+        for _ in range(15):
+            await t.advance(20)
+            await t.send("events", 1, key=BUSY)
+            buffered_times_ms.append(t.clock.now_ms())
+        for time_ms in buffered_times_ms:
+            await t.send("events", 1, key=QUIET, timestamp_ms=time_ms)
+        assert await close_and_add_up(t) == 31
 
 
 async def test_history_that_is_loaded_key_by_key_with_pauses_loses_no_record(app: RedBroker) -> None:
