@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from redbroker.streams.run.batch_size import BatchSize
     from redbroker.streams.run.counts import Counts
     from redbroker.streams.run.outputs.outputs import Outputs
-    from redbroker.streams.run.tasks.references import References
+    from redbroker.streams.run.references import References
     from redbroker.streams.state.stores.task_state import TaskState
     from redbroker.streams.state.stream_time import StreamTime
 

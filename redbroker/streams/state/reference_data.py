@@ -7,7 +7,7 @@
     prices      ├──────────┤           and the first sales get none.
 
 Only a table without `timestamp=`, `history=` and `ttl=` is judged (`plan/references.py`). No I/O: the facts come from
-`run/tasks/time_spans.py`, and `run/tasks/references.py` applies the verdict.
+`run/time_spans.py`, and `run/references.py` applies the verdict.
 """
 
 from __future__ import annotations

@@ -86,6 +86,25 @@ def test_it_has_a_page_while_it_runs_without_a_topic_and_after_a_reset(site: Sit
     site.run(use)
 
 
+async def run_fleet(connection: Connection) -> None:
+    """Join flights of 2023 with a plane that is loaded after them. Two flights have another plane."""
+    async with Producer(connection) as producer:
+        for key in (b"N1", b"N2", b"N1", b"N2", b"N1"):
+            await producer.send("flights", b"1", key=key, timestamp_ms=1_700_000_000_000)
+        await producer.send("planes", b"100", key=b"N1")
+    app = RedBroker(connection, application_id="fleet")
+    app.stream("flights").join(app.table("planes"), lambda flight, seats: seats, name="with-seats").to("seats")
+    async with app:
+        await until_settled(app)
+
+
+def test_a_join_shows_the_records_without_a_row(site: Site) -> None:
+    site.run(run_fleet)
+    text = site.text("/stream?name=fleet")
+    assert "with-seats table lookup 2 unmatched" in text
+    assert "Records without a row join unmatched with-seats 2" in text
+
+
 def test_what_an_earlier_version_has_dropped_is_not_known(site: Site, valkey: Server) -> None:
     site.run(run_shop)
     for key in valkey.command("KEYS", "rb:{s:shop:*:task"):

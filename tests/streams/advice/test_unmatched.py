@@ -49,7 +49,7 @@ async def run(app: RedBroker, rows: dict[str, int | None], count: int, **orders:
             for key, time_ms in rows.items():
                 await t.send("customers", "Rome", key=key, timestamp_ms=time_ms)
             await send_orders(t, count, **orders)
-        await t.advance(60)
+        await t.advance(6)
         return len(await t.sent("cities"))
 
 
@@ -95,7 +95,7 @@ async def test_correct_programs_get_no_warning(caplog: pytest.LogCaptureFixture)
         await send_orders(t, 25)
         await t.advance(2)
         await t.send("customers", "Rome", key="1")
-        await t.advance(60)
+        await t.advance(6)
     assert not take_warnings(caplog)
 
 

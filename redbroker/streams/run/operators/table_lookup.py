@@ -13,7 +13,7 @@ from redbroker.streams.run.functions import call_for_each_row
 from redbroker.streams.run.operator import Operator
 from redbroker.streams.run.operators.late import count_late
 from redbroker.streams.run.operators.unmatched import UnmatchedWatch
-from redbroker.streams.run.tasks.references import ReferenceView
+from redbroker.streams.run.references import ReferenceView
 from redbroker.streams.state.timestamps import format_time
 
 if TYPE_CHECKING:
@@ -130,8 +130,8 @@ class TableLookup(Operator):
         self._counts.add(self._name, "matched", len(rows) - unmatched_count)
         if unmatched_count:
             self._counts.add(self._name, "unmatched", unmatched_count)
-            if self._unmatched is not None and unmatched_count == len(rows):
-                self._unmatched.note(records)
+            if self._unmatched is not None:
+                self._unmatched.note(records, rows)
 
     def _add_row_times(self, records: Records) -> Records:
         """Return the records with the stream times that they would have if all rows with event times had moved it."""

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
+from itertools import islice
+from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import KafkaError
 from redbroker.streams.advice.unmatched import JoinFacts, Misses, explain_misses, is_nearly_none
 from redbroker.streams.plan.lookups import list_in_task
 from redbroker.streams.plan.references import list_origins
-from redbroker.streams.run.tasks.time_spans import SAMPLE_COUNT, load_edges, load_time_span
+from redbroker.streams.run.time_spans import SAMPLE_COUNT, load_edges, load_time_span
 
 if TYPE_CHECKING:
     from redbroker.streams.run.context import TaskContext
@@ -36,12 +38,13 @@ class UnmatchedWatch:
         self._patience_ms = PATIENCE_MS
         self.due_clock_ms = math.inf
 
-    def note(self, records: Records) -> None:
-        """Note a batch in which no record has found a row."""
-        self._recent = records.select_range(0, SAMPLE_COUNT)
-        is_explained = self._task.counts.total[self._name, "explained"]
-        if self.due_clock_ms == math.inf and not is_explained and is_nearly_none(*self._get_counts()):
-            self.due_clock_ms = self._task.clock_ms + self._patience_ms
+    def note(self, records: Records, rows: Sequence[Any]) -> None:
+        """Note a batch in which a record has found no row, and plan a check if that is so for nearly all."""
+        if self._task.counts.total[self._name, "explained"] or not is_nearly_none(*self._get_counts()):
+            return
+        indexes = (index for index, row in enumerate(rows) if row is None)
+        self._recent = records.select_at(list(islice(indexes, SAMPLE_COUNT)))
+        self.due_clock_ms = min(self.due_clock_ms, self._task.clock_ms + self._patience_ms)
 
     async def check(self) -> None:
         """Log a warning if still nearly no record finds a row, and the topics show why."""

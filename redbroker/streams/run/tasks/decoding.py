@@ -21,9 +21,9 @@ from redbroker.wire.schema_ids import prepend_header_id
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.streams.plan.nodes import Source
+    from redbroker.streams.run.references import JudgedTable
     from redbroker.streams.run.tasks.clocks import TimestampGuard
     from redbroker.streams.run.tasks.inputs import Input, Run
-    from redbroker.streams.run.tasks.references import JudgedTable
     from redbroker.streams.state.stream_time import StreamTime
 
 

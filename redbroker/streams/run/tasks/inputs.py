@@ -27,15 +27,14 @@ from operator import attrgetter, itemgetter
 from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.streams.run.time_spans import read_time_ms
 from redbroker.streams.state.reference_data import RowLimit
-from redbroker.streams.state.timestamps import convert_to_epoch_ms
-from redbroker.streams.state.values.any_value import decode_value
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.streams.plan.nodes import Source
     from redbroker.streams.run.operator import Operator
-    from redbroker.streams.run.tasks.references import JudgedTable
+    from redbroker.streams.run.references import JudgedTable
     from redbroker.streams.state.stream_time import StreamTime
 
 
@@ -50,17 +49,6 @@ Then the first half does not wait any longer.
 """
 Run = tuple["Input", Sequence["ConsumerRecord"]]
 """Some records of one topic, which come one after another."""
-
-
-def read_time_ms(source: Source, record: ConsumerRecord) -> int:
-    """Return the timestamp of a record, or what `timestamp=` finds in its value; -1 if that fails."""
-    if source.timestamp is None:
-        return record.timestamp_ms
-    try:
-        value = decode_value(source.value, record.value, record.headers)
-        return convert_to_epoch_ms([source.timestamp(value)])[0]
-    except Exception:
-        return -1
 
 
 class Interleaved(list[Run]):

@@ -21,8 +21,8 @@ if TYPE_CHECKING:
     from redbroker.streams.run.counts import Counts
     from redbroker.streams.run.failures import Failures
     from redbroker.streams.run.outputs.outputs import Outputs
+    from redbroker.streams.run.references import References
     from redbroker.streams.run.tasks.inputs import Inputs
-    from redbroker.streams.run.tasks.references import References
     from redbroker.streams.state.stream_time import StreamTime
 
 

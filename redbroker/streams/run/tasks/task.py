@@ -27,6 +27,7 @@ from redbroker.streams.run.counts import Counts
 from redbroker.streams.run.failures import Failures
 from redbroker.streams.run.outputs.ahead import SentAhead
 from redbroker.streams.run.outputs.outputs import Outputs
+from redbroker.streams.run.references import References
 from redbroker.streams.run.tasks.clocks import TimestampGuard
 from redbroker.streams.run.tasks.commits import Commits, Position
 from redbroker.streams.run.tasks.committer import Committer
@@ -37,7 +38,6 @@ from redbroker.streams.run.tasks.left_rows import LEFT_OUT_STORE, LeftOutRows
 from redbroker.streams.run.tasks.operator_context import OperatorContext
 from redbroker.streams.run.tasks.pipeline import Pipeline
 from redbroker.streams.run.tasks.processor import Processor, Spans
-from redbroker.streams.run.tasks.references import References
 from redbroker.streams.run.tasks.sorted_input import SortedInput
 from redbroker.streams.run.tasks.timed_input import TimedInput
 from redbroker.streams.run.tasks.waiter import Waiter
@@ -385,7 +385,7 @@ class Task:
             context.clock_ms = self._clock.now_ms()
             # -infinity: an operator has work that must be done before the next record.
             while processed_count < max_count and self._pipeline.next_due_ms > -math.inf:
-                if not await context.references.judge(context.inputs, context.clock_ms):
+                if not await context.references.judge(context.inputs.by_topic, context.clock_ms):
                     break
                 runs = self._take_runs(max_count - processed_count)
                 if not runs:

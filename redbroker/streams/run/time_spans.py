@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import ConsumerRecord
 from redbroker.engine.log.reading import Read
-from redbroker.streams.run.tasks.inputs import read_time_ms
-from redbroker.streams.run.tasks.log_ends import get_topic
 from redbroker.streams.state.reference_data import TimeSpan
+from redbroker.streams.state.timestamps import convert_to_epoch_ms
+from redbroker.streams.state.values.any_value import decode_value
 from redbroker.streams.state.values.serdes import SchemaSerde
 from redbroker.wire.records import iter_records, read_header
 
@@ -31,6 +31,17 @@ class Edges(NamedTuple):
 
     first: list[ConsumerRecord]
     last: list[ConsumerRecord]
+
+
+def read_time_ms(source: Source, record: ConsumerRecord) -> int:
+    """Return the timestamp of a record, or what `timestamp=` finds in its value; -1 if that fails."""
+    if source.timestamp is None:
+        return record.timestamp_ms
+    try:
+        value = decode_value(source.value, record.value, record.headers)
+        return convert_to_epoch_ms([source.timestamp(value)])[0]
+    except Exception:
+        return -1
 
 
 async def load_time_span(engine: Engine, sources: Iterable[Source]) -> TimeSpan | None:
@@ -57,7 +68,9 @@ async def load_time_span(engine: Engine, sources: Iterable[Source]) -> TimeSpan 
 
 async def load_edges(engine: Engine, name: str) -> list[Edges]:
     """Return the edges of each partition of a topic that has records. Raises KafkaError if one cannot be read."""
-    topic = get_topic(engine, name)
+    topic = engine.topics.get(name)
+    if topic is None:
+        return []
     all_bounds = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)])
     all_edges = []
     for partition, bounds in enumerate(all_bounds):

@@ -13,13 +13,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Protocol
 
 import orjson
 
 from redbroker.base.errors import KafkaError
 from redbroker.streams.plan.lookups import list_in_task
-from redbroker.streams.run.tasks.time_spans import load_time_span
+from redbroker.streams.run.time_spans import load_time_span
 from redbroker.streams.state.reference_data import HOUR_MS, Verdict, judge_table
 from redbroker.streams.state.stores.view import TimedValue, View
 
@@ -27,10 +27,17 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.streams.stored_task import Changes
     from redbroker.streams.plan.nodes import Node, Reference, Subtopology
-    from redbroker.streams.run.tasks.inputs import Inputs
     from redbroker.streams.state.records import Records
 
 AFTER_ALL_MS = 2**62
+
+
+class WaitingRecords(Protocol):
+    """The records of one topic that a task has read and not processed. `offset` is the next one to process."""
+
+    offset: int | None
+
+    def __len__(self) -> int: ...
 
 
 class JudgedTable:
@@ -99,9 +106,9 @@ class References:
         self._saved = {topic: table.encode() for topic, table in self.by_topic.items()}
         self._are_judged = all(table.verdict is not None for table in self.by_topic.values())
 
-    async def judge(self, inputs: Inputs, clock_ms: int) -> bool:
+    async def judge(self, inputs: Mapping[str, WaitingRecords], clock_ms: int) -> bool:
         """Judge the tables that have rows, if events exist. Return whether the task may take its next records now."""
-        if self._are_judged or not len(inputs):
+        if self._are_judged or not any(map(len, inputs.values())):
             return True
         had_events = self._has_events(inputs)
         try:
@@ -114,14 +121,14 @@ class References:
         self._are_judged = all(table.verdict is not None for table in self.by_topic.values())
         return not (self._has_events(inputs) and self._list_unjudged(inputs))  # both can have arrived meanwhile
 
-    def _has_events(self, inputs: Inputs) -> bool:
-        return any(len(task_input) for topic, task_input in inputs.by_topic.items() if topic not in self.by_topic)
+    def _has_events(self, inputs: Mapping[str, WaitingRecords]) -> bool:
+        return any(len(task_input) for topic, task_input in inputs.items() if topic not in self.by_topic)
 
-    def _list_unjudged(self, inputs: Inputs) -> list[JudgedTable]:
+    def _list_unjudged(self, inputs: Mapping[str, WaitingRecords]) -> list[JudgedTable]:
         """Return the tables without a verdict of which the task has got rows."""
         tables = []
         for topic, table in self.by_topic.items():
-            task_input = inputs.by_topic[topic]
+            task_input = inputs[topic]
             if table.verdict is None and (len(task_input) or task_input.offset):
                 tables.append(table)
         return tables
