@@ -30,16 +30,6 @@ SAMPLE = (
     ("silent_airports", "backlog-week-value-before"),
 )
 """The runs that are not `long`."""
-WAITING = {"inner_join", "left_join", "seats_per_hour", "global_join"} | {
-    "top_destinations",
-    "silent_airports",
-    "airport_sessions",
-}
-
-
-def mark(name: str, *, is_long: bool) -> list[Any]:
-    marks = [pytest.mark.long] if is_long else []
-    return [*marks, pytest.mark.xfail(strict=True)] if name in WAITING else marks
 
 
 def list_runs() -> list[Any]:
@@ -47,7 +37,7 @@ def list_runs() -> list[Any]:
     for name, program in PROGRAMS.items():
         for feed_name, feed in FEEDS_BY_NAME.items():
             if feed.applies_to(program.topics):
-                marks = mark(name, is_long=(name, feed_name) not in SAMPLE)
+                marks = [] if (name, feed_name) in SAMPLE else [pytest.mark.long]
                 runs.append(pytest.param(name, feed_name, marks=marks))
     return runs
 
@@ -60,7 +50,7 @@ def test_a_program_gives_the_result_of_its_query(name: str, feed_name: str) -> N
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=mark(name, is_long=name != "seats_per_hour")) for name in PROGRAMS]
+    "name", [pytest.param(name, marks=[] if name == "seats_per_hour" else [pytest.mark.long]) for name in PROGRAMS]
 )
 def test_a_backlog_on_a_server_gives_the_result_of_its_query(name: str) -> None:
     feed = Feed("backlog", "year", "value", "before")

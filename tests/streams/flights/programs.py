@@ -48,6 +48,8 @@ class Program(NamedTuple):
     late        counts the records that must be counted as late
     unmatched   counts the records that must be counted because they found no row
     too_early   counts those among them whose row was written after the app had processed them
+    changes     for a join of tables: counts the changes of its left rows. The manual lets it count each of them as
+                unmatched, because the right row may come a moment later. So there `unmatched` is only the minimum
     """
 
     name: str
@@ -57,6 +59,7 @@ class Program(NamedTuple):
     late: str = NO_RECORDS
     unmatched: str = NO_RECORDS
     too_early: str = NO_RECORDS
+    changes: str = NO_RECORDS
 
 
 PROGRAMS: dict[str, Program] = {}
@@ -239,14 +242,22 @@ def global_join(sources: Sources) -> Stream:
 
 
 @program(
-    "flights planes", "SELECT tailnum, count(*), maker FROM flights JOIN planes ON planes.key = tailnum GROUP BY 1"
+    "flights planes",
+    "SELECT tailnum, count(*), maker FROM flights JOIN planes ON planes.key = tailnum GROUP BY 1",
+    unmatched="SELECT count(DISTINCT tailnum) FROM flights WHERE tailnum NOT IN (SELECT key FROM planes)",
+    changes="SELECT count(tailnum) FROM flights",
 )
 def table_join(sources: Sources) -> Table:
     counts = sources.flights().group_by_key().count()
     return counts.join(sources.planes(), lambda count, plane: [count, plane["maker"]])
 
 
-@program("flights planes", "SELECT id, dest, seats FROM flights JOIN planes ON planes.key = tailnum")
+@program(
+    "flights planes",
+    "SELECT id, dest, seats FROM flights JOIN planes ON planes.key = tailnum",
+    unmatched="SELECT count(*) FROM flights WHERE tailnum NOT IN (SELECT key FROM planes)",
+    changes="SELECT count(tailnum) FROM flights",
+)
 def foreign_key_join(sources: Sources) -> Table:
     flights = sources.flights().select_key(lambda flight: flight["id"]).to_table()
     return flights.join(

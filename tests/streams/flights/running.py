@@ -84,7 +84,7 @@ class Trial:
             rows_after_retention=await self.read_rows(app),
             timestamps_ms=[record.timestamp for record in timed_records],
             late=description["late"],
-            unmatched=description.get("unmatched"),
+            unmatched=description.get("unmatched", 0),  # so that it can judge version 0.9, too
             warnings=warnings,
         )
         return find_faults(self.expected, observed)
@@ -136,9 +136,7 @@ async def run_test(trial: Trial) -> dict[str, str]:
             if trial.feed.pace == "live":
                 for number, records in trial.rounds.items():
                     await advance(t, until_ms=START_MS + number * ROUND_MS + ROUND_OFFSET_MS)
-                    await trial.write(app, records)
-                    await asyncio.sleep(WORK_S)
-                    await t.settle()
+                    await write_live(trial, app, t, records)
             else:
                 async with t.backlog():
                     for records in trial.rounds.values():
@@ -146,6 +144,16 @@ async def run_test(trial: Trial) -> dict[str, str]:
                         await trial.write(app, records)
             await advance(t, until_ms=t.clock.now_ms() + QUIET_MS)
             return await trial.judge(app, warnings)
+
+
+async def write_live(trial: Trial, app: RedBroker, t: AppTest, records: list[Record]) -> None:
+    """Write a round, and wait for the app. A running join does not wait for a global table, so its rows go ahead."""
+    global_rows = [record for record in records if record.topic == "airports"]
+    other_records = [record for record in records if record.topic != "airports"]
+    for part in filter(None, (global_rows, other_records)):
+        await trial.write(app, part)
+        await asyncio.sleep(WORK_S)
+        await t.settle()
 
 
 async def advance(t: AppTest, *, until_ms: int) -> None:

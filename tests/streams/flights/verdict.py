@@ -28,20 +28,20 @@ class Expected(NamedTuple):
 
     rows: Rows
     late: int
-    unmatched: int
+    unmatched: range
     too_early: int
     period_ms: range
     """From the first event to the last. Each result of a stream has such a time."""
 
 
 class Observed(NamedTuple):
-    """What an app shows. `unmatched` is None if it has no such count."""
+    """What an app shows."""
 
     rows: Rows
     rows_after_retention: Rows
     timestamps_ms: list[int]
     late: int
-    unmatched: int | None
+    unmatched: int
     warnings: list[str]
 
 
@@ -51,9 +51,16 @@ def compute_expected(program: Program, feed: Feed, rounds: Rounds) -> Expected:
         [late] = database.execute(program.late, UNITS).fetchone()
         [unmatched] = database.execute(program.unmatched, UNITS).fetchone()
         [too_early] = database.execute(program.too_early, UNITS).fetchone()
+        [changes] = database.execute(program.changes, UNITS).fetchone()
     assert rows, "a query without rows proves nothing"
     times_ms = [record.value["ms"] for records in rounds.values() for record in records if "ms" in record.value]
-    return Expected(rows, late, unmatched, too_early, period_ms=range(min(times_ms), max(times_ms) + 1))
+    return Expected(
+        rows=rows,
+        late=late,
+        unmatched=range(unmatched, max(unmatched, changes) + 1),
+        too_early=too_early,
+        period_ms=range(min(times_ms), max(times_ms) + 1),
+    )
 
 
 def find_faults(expected: Expected, observed: Observed) -> dict[str, str]:
@@ -67,8 +74,8 @@ def find_faults(expected: Expected, observed: Observed) -> dict[str, str]:
         faults["time"] = f"{len(other_times_ms)} results do not have the time of an event, such as {other_times_ms[0]}"
     if observed.late != expected.late:
         faults["late"] = f"{observed.late} records are counted as late, instead of {expected.late}"
-    if (observed.unmatched or 0) != expected.unmatched:
-        faults["unmatched"] = f"{observed.unmatched} records are counted without a row, instead of {expected.unmatched}"
+    if observed.unmatched not in expected.unmatched:
+        faults["unmatched"] = f"{observed.unmatched} records are counted without a row, not in {expected.unmatched}"
     needless_warnings = [warning for warning in observed.warnings if not is_justified(warning, expected)]
     if needless_warnings:
         faults["warning"] = needless_warnings[0][:WARNING_LENGTH_MAX]
