@@ -82,7 +82,7 @@ def _list_lost_records(topic: Topic, configs: Mapping[str, ConfigValue]) -> list
         lost_records.append("all records but the last of each key")
     for name, limit in (("retention.ms", topic.retention_ms), ("retention.bytes", topic.retention_bytes)):
         kept_now = _compute_kept(limit, applies=topic.deleting)
-        kept_then = _compute_kept(int(configs.get(name, limit)), applies=will_delete)
+        kept_then = _compute_kept(int(str(configs.get(name, limit))), applies=will_delete)
         if kept_then < kept_now:
             lost_records.append(f"the records beyond {name}")
     return lost_records

@@ -192,7 +192,7 @@ class _Graph:
         names = [step.arguments.get("original", step.name) for step in self._collect(operation.name, parents)]
         steps = [self._operations[name] for name in dict.fromkeys(names) if name]
         return [
-            (self._find_origins(step.name), *self._describe_steps([step]))
+            (self._find_origins(step.name), self._describe_steps([step])[0])
             for step in steps
             if step.operation in ("source", "select_key", "group_by") or step is operation
         ]
