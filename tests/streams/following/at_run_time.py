@@ -24,7 +24,7 @@ from redbroker.streams.advice import (
     unmatched,
 )
 from redbroker.streams.plan import change_notices as notices
-from redbroker.streams.state import query
+from redbroker.streams.run import query
 from redbroker.streams.state.values import own_types
 from redbroker.wire.partitioner import choose_partition
 from tests.streams.following.deployments import Deployments, Send, Step, Wait, follows
