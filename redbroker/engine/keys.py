@@ -32,7 +32,7 @@ Partition: rb:{TOPIC:PARTITION}:…
         time             largest timestamp                       time_at      last offset of the batch that has it
         untimed          "<ms> <offset>": no batch before this offset has a timestamp; the janitor saw them at this time
         write_times      "<offset>:<written>:<ms> …", newest first: stream tasks appended from this offset until this
-                         time. These batches age from then on, see lua/lib/note_write_time.lua
+                         time. These batches age from then on, see lua/lib/write_times.lua
         duplicates       duplicates of idempotent producers, counted so that WAIT covers the reply to them
         delays           delayed records that were ever stored; it numbers them, see lua/lib/delayed.lua
         rid              replication id of the master that wrote last; or its tokens, see redis/service/library.py

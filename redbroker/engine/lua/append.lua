@@ -24,7 +24,7 @@
 -- `outcome`. Its result is INVALID_TXN_STATE unless the outcome is stored (see lib/transactions.lua).
 --
 -- In place of a transaction, a stream task passes "note-time". Its batches then age from now on, even if their
--- timestamps are old (see lib/note_write_time.lua). This has no argument of its own, which every append would pay for.
+-- timestamps are old (see lib/write_times.lua). This has no argument of its own, which every append would pay for.
 --
 -- If the caller passes `delayed` and no batches, the records that are due there are appended (see lib/delayed.lua).
 --
@@ -42,7 +42,7 @@
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID NOT_ENOUGH_REPLICAS KAFKA_STORAGE_ERROR
 -- ERRORS   CONCURRENT_TRANSACTIONS INVALID_TXN_STATE
 -- USES     reject wrong_topic leader_epoch in_sync_replicas producers later_watermark allow_when_full transactions
--- USES     clock delayed announce note_write_time
+-- USES     clock delayed announce write_times
 
 local PUBLISHED_BYTES_MAX = 2048
 

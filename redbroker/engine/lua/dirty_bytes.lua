@@ -8,7 +8,7 @@
 -- ARGV     topic_id lag_ms:int
 -- RETURNS  now written trimmed cleaned_written ready first_ms tombstones horizons
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock epoch_at first_young
+-- USES     wrong_topic clock epoch_at write_times
 
 local id, log_start, log_end, written, trimmed, cleaned, cleaned_written, tombstones, horizons, stable =
   unpack(redis.call('HMGET', state, 'id', 'start', 'next', 'written', 'trimmed', 'cleaned', 'cleaned_written',

@@ -10,7 +10,7 @@
 -- RETURNS  taken now replication_id log_start last_stable written trimmed cleaned cleaned_written horizons time_at
 -- RETURNS  young
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock leader_epoch high_watermark first_young
+-- USES     wrong_topic clock leader_epoch high_watermark write_times
 
 local id, log_start, log_end, written, trimmed, cleaned, cleaned_written, horizons, time_at, epoch, confirmed,
   stable =

@@ -17,7 +17,7 @@
 -- ARGV     scan_max:int entries_max:int bytes_max:int replicas:int watermark_epoch:int watermark:int
 -- RETURNS  log_start removed removed_bytes more held waiting
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock expired trim_to high_watermark discard_objects first_young
+-- USES     wrong_topic clock expired trim_to high_watermark discard_objects write_times
 
 local id, log_end, local_start, written, trimmed, largest_time, batches, stored_epoch, confirmed, stored_untimed,
   first, copied =

@@ -7,13 +7,13 @@
 -- youngest batch before it. If no batch has a timestamp, their age counts from the call that first saw them: then the
 -- third result is the new value of the field `untimed`.
 --
--- The batches of stream tasks also stay for retention_ms after they were appended (see lib/first_young.lua).
+-- The batches of stream tasks also stay for retention_ms after they were appended (see lib/write_times.lua).
 --
 -- One call reads at most `scan_max` batches. The second result is true if there may be more expired ones.
 --
 -- `partition` has these fields of the state: start, next, written, trimmed, time, untimed.
 --
--- USES     clock epoch_at first_young
+-- USES     clock epoch_at write_times
 local SCAN_BYTES = 1048576
 
 -- Returns the offset after an entry of the time index, and the bytes that were written up to there.

@@ -8,8 +8,19 @@
 --
 -- If nothing changes, nothing is written. Otherwise the first write is a removal (see allow_when_full.lua).
 --
--- USES     epoch_at allow_when_full remove_aborted
+-- USES     epoch_at allow_when_full
 local NODE_ENTRIES_MAX = 16384
+local ABORTED_MAX = 2000
+
+-- Removes the oldest aborted transactions whose marker is below an offset. Returns whether more are left.
+--
+-- One call removes a limited number, because Redis serves no other client meanwhile. What is left does no harm: readers
+-- ignore a transaction whose marker is not in the log.
+local function remove_aborted(aborted, before)
+  local below = redis.call('ZCOUNT', aborted, '-inf', '(' .. before)
+  if below > 0 then redis.call('ZREMRANGEBYRANK', aborted, 0, math.min(below, ABORTED_MAX) - 1) end
+  return below > ABORTED_MAX
+end
 
 local function trim_to(log, state, epochs, times, aborted, start, partition, entries_max, bytes_max)
   local epoch = epoch_at(log, state, epochs, start)

@@ -1,14 +1,14 @@
--- note_write_time: remembers that batches were appended just now, so that they do not age by their timestamps.
+-- write_times: remembers when stream tasks have appended batches, so that these do not age by their old timestamps.
 --
 -- The field `write_times` has marks, the newest first: "<offset>:<written>:<ms> …". Such batches from the offset of a
--- mark up to that of the next one were appended at its time or earlier. lib/first_young.lua reads the marks.
+-- mark up to that of the next one were appended at its time or earlier.
 --
--- A new mark is dated a second ahead, so most calls write nothing. Beyond 100 marks, two neighbours become one with the
+-- A new mark is dated a second ahead, so most appends write none. Beyond 100 marks, two neighbours become one with the
 -- later time: records can stay longer than their retention, but never shorter.
 --
--- `offset` and `written` say where the batches begin.
---
 -- USES     clock
+
+-- Notes that batches were appended just now. `offset` and `written` say where they begin.
 local function note_write_time(state, log_start, offset, written)
   local MARK_MS, MARKS_MAX = 1000, 100
   local stored = redis.call('HGET', state, 'write_times') or ''
@@ -41,4 +41,16 @@ local function note_write_time(state, log_start, offset, written)
   local marks = {}
   for i, place in ipairs(places) do marks[i] = string.format('%s:%.0f', place, times_ms[i]) end
   redis.call('HSET', state, 'write_times', table.concat(marks, ' '))
+end
+
+-- Returns the offset from which noted batches may have been appended at `cutoff_ms` or later, and the counter `written`
+-- there. Both are infinite if there is no such batch.
+local function first_young(state, cutoff_ms)
+  local offset, written = math.huge, math.huge
+  local marks = redis.call('HGET', state, 'write_times') or ''
+  for mark_offset, mark_written, time_ms in string.gmatch(marks, '(%d+):(%d+):(%d+)') do -- the newest first
+    if tonumber(time_ms) < cutoff_ms then break end
+    offset, written = tonumber(mark_offset), tonumber(mark_written)
+  end
+  return offset, written
 end
