@@ -265,7 +265,7 @@ class Table(Flow[K, V]):
         state, for `app.query`.
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY for any other table. If a result can fall, the `n` highest
-        ones do not tell which key comes next.
+        ones do not show which key comes next.
 
         words.group_by(lambda word: word).count().top(10, store="most-common")
         """
