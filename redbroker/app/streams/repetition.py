@@ -65,7 +65,7 @@ def _map_children(plan: Plan) -> Mapping[Node, list[Node]]:
     for node in plan.nodes:
         for parent in node.causing_parents:
             children[parent].append(node)
-        if node.operation == "sink" and node.topic in plan.sources:
+        if node.operation == "sink" and node.topic is not None and node.topic in plan.sources:
             children[node].append(plan.sources[node.topic].node)
     return children
 

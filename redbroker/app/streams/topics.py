@@ -222,7 +222,7 @@ async def _plan_partition_counts(engine: Engine, plan: Plan) -> dict[str, int]:
             if node.topic is not None and node.topic not in plan.internal:
                 partition_counts[node.topic] = (await engine.topics.ensure(node.topic)).partitions
             largest_source[node] = partition_counts.get(node.topic or "", 1)
-        if node.operation == "sink" and node.topic in plan.internal:
+        if node.operation == "sink" and node.topic is not None and node.topic in plan.internal:
             existing = await engine.topics.find(node.topic)
             _, declared = plan.internal[node.topic]
             if existing is not None:

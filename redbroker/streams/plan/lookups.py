@@ -168,9 +168,8 @@ def compute_result_delays(plan: Plan) -> dict[Node, int | None]:
     delays_ms: dict[Node, int | None] = {}
     for node in plan.nodes:
         parents = node.causing_parents
-        if not parents and node.topic in plan.internal:
-            sink, _ = plan.internal[node.topic]
-            parents = (sink,)
+        if node in plan.sinks_by_source:
+            parents = (plan.sinks_by_source[node],)
         input_delays_ms = [delay_ms for parent in parents if (delay_ms := delays_ms[parent]) is not None]
         own_delay_ms = get_own_delay_ms(node)
         if input_delays_ms or own_delay_ms is not None:
