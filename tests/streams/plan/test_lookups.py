@@ -334,9 +334,7 @@ async def test_a_table_that_is_loaded_before_old_records_closes_no_window(app: R
             await t.send("clicks", 1, key="a", timestamp_ms=time_ms)
         assert await t.sent("out") == [b"[3,7]"]
         operations = app.health()["streams"]["operations"]
-        assert {name: events["late"] for name, events in operations.items() if events.get("late")} == {
-            "table_lookup-1": 1
-        }
+        assert not any(events["late"] for events in operations.values())
 
 
 @pytest.mark.virtual_time
