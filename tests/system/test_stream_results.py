@@ -22,7 +22,7 @@ from tests.streams.results.verdict import find_warned_steps
 from tests.support.repetitions import in_long, in_real_time, long_seeds
 
 ROOT = Path(__file__).parents[2]
-QUICK_SEEDS = (7, 23, 6, 8, 13, 26, 28, 35, 60, 87, 90, 95, 156, 174, 364, 401)
+QUICK_SEEDS = (7, 23, 6, 8, 12, 13, 26, 28, 35, 42, 60, 87, 90, 95, 156, 174, 364, 401)
 """Together, their programs have all shapes. The first ones also run in the slower modes."""
 PROCESSES_NEED_TIME = "real processes must finish within the referee's patience"
 
@@ -63,6 +63,7 @@ def test_the_quick_programs_have_all_shapes_and_features() -> None:
     assert any(relation.late_rows for relation in relations)
     assert any(program.has_idle for program in programs)
     assert any(program.disorder_ms for program in programs)
+    assert any(program.has_value_times for program in programs)
 
 
 def make_program(records: Iterable[Record]) -> Program:

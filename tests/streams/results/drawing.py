@@ -6,20 +6,20 @@ import contextlib
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from itertools import pairwise
 from random import Random
 from typing import Any
 
 from tests.streams.results.functions import KEY_COUNT
 from tests.streams.results.model import evaluate
 from tests.streams.results.operations import LATE_MS
-from tests.streams.results.program import Program, Record, Step
+from tests.streams.results.program import REFERENCE_TOPIC, STREAM_TOPICS, Program, Record, Step
 from tests.streams.results.relations import GlobalTable, Relation, Stream, Table, Undefined, require
 from tests.streams.results.rules import RULES
-from tests.streams.results.streams import STREAM_TOPICS
 from tests.streams.results.tables import GLOBAL_TOPIC, TABLE_TOPICS
 
 SOURCE_KINDS = {Stream: "stream", Table: "table", GlobalTable: "global_table"}
-FEATURES = ("disorder", "ties", "late", "idle", "tombstones")
+FEATURES = ("disorder", "ties", "late", "idle", "tombstones", "value_times", "edits")
 """What the records of a program can have."""
 SHAPES = (
     *RULES,
@@ -29,12 +29,15 @@ SHAPES = (
     "lookup_of_delayed",
     "lookup_by_delayed",
     "lookup_of_same_source",
+    "lookup_of_reference",
 )
 """What its steps can be."""
 FIRST_MS = 6_000
-"""Only the records of the global table are earlier."""
+"""Only the records of the global table and of reference data are earlier."""
 GAPS_MS = (100, 100, 200, 500, 500, 1_000, 1_000, 3_000)
 DISORDER_MS = 2_500
+EDIT_DELAY_MS = 10
+"""So long after an event, a row of reference data is written again. No event has that time."""
 ROWS_MAX = 300
 ATTEMPTS_MAX = 50
 TABLE_WEIGHTS = {"join_tables": 9, "regroup": 3, "foreign_key": 3, "map_table": 1, "filter_table": 1}
@@ -58,7 +61,7 @@ def draw_program(seed: int, limits: Limits = Limits()) -> Program:
     """Return the program of a seed. The model defines its results."""
     random = Random(seed)
     chances = {"disorder": 0.3, "ties": 0.3, "late": 0.2, "idle": 0.2, "tombstones": 0.8}
-    features = {name for name in FEATURES if random.random() < chances[name]}.difference(limits.without)
+    features = {name for name, chance in chances.items() if random.random() < chance}.difference(limits.without)
     settings = {"max_partition_fetch_bytes": random.choice([1, 300, 300, 1_000])}
     if random.random() < 0.3:
         settings["state_cache_bytes"] = 2_000
@@ -72,6 +75,8 @@ def draw_program(seed: int, limits: Limits = Limits()) -> Program:
     )
     if seed % 5 == 4:
         program = favor_one_topic(random, program)
+    if seed % 10 in (2, 9):
+        program = add_second_clock(random, program, limits.without)
     if seed % 5 == 0:
         return draw_table_program(random, program, limits)
     for _ in range(random.randint(min(3, limits.steps), limits.steps)):
@@ -132,6 +137,31 @@ def favor_one_topic(random: Random, program: Program) -> Program:
         settings={**program.settings, "max_partition_fetch_bytes": 1},
         detours=tuple(other_topics),
     )
+
+
+def add_second_clock(random: Random, program: Program, without: Collection[str]) -> Program:
+    """Add reference data, which is loaded long after the events happened. The streams may get `timestamp=`.
+
+    Most such programs begin with a stream that looks up the reference data.
+    """
+    keys = random.sample(range(KEY_COUNT), KEY_COUNT - 1)
+    records = [Record(REFERENCE_TOPIC, f"k{key}", random.randrange(97), ms) for ms, key in enumerate(keys, start=1)]
+    rows = list(records)
+    has_edits = random.random() < 0.7 and "edits" not in without and not program.disorder_ms
+    for record, next_record in pairwise(program.records):
+        records.append(record)
+        if has_edits and FIRST_MS < record.ms < next_record.ms and random.random() < 0.1:
+            records.append(random.choice(rows)._replace(ms=record.ms + EDIT_DELAY_MS, part=record.part))
+    records.append(program.records[-1])
+    has_value_times = random.random() < 0.6 and "value_times" not in without
+    program = replace(program, records=tuple(records), has_value_times=has_value_times)
+    if random.random() < 0.7:
+        stream = draw_step(random, "n0", "stream", ())
+        table = draw_step(random, "n1", "reference_table", ())
+        lookup = draw_step(random, "n2", "lookup", (stream.name, table.name))
+        with contextlib.suppress(Undefined):
+            return extend_program(program, [stream, table, lookup], without)
+    return program
 
 
 def draw_table_program(random: Random, program: Program, limits: Limits) -> Program:
@@ -236,7 +266,10 @@ def choose_input(random: Random, steps: list[Step], program: Program, input_type
     names = [name for name, relation in relations.items() if isinstance(relation, input_type)]
     if names and random.random() < 0.7:
         return names[-1] if random.random() < 0.6 else random.choice(names)
-    source = draw_step(random, f"n{len(steps)}", SOURCE_KINDS[input_type], inputs=())
+    kind = SOURCE_KINDS[input_type]
+    if kind == "table" and program.records[0].topic == REFERENCE_TOPIC and random.random() < 0.5:
+        kind = "reference_table"
+    source = draw_step(random, f"n{len(steps)}", kind, inputs=())
     for step in steps:
         if step.kind == source.kind and step.options["topic"] == source.options["topic"]:
             return step.name

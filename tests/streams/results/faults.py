@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import time
 from collections.abc import Callable, Collection, Sequence
 from itertools import groupby
@@ -15,7 +16,7 @@ from random import Random
 from typing import NamedTuple, Protocol
 
 from redbroker import KafkaError, RedBroker
-from tests.streams.results.program import START_STEP_MS, Program, Record
+from tests.streams.results.program import START_STEP_MS, TWO_CLOCKS_AGE_MS, Program, Record
 from tests.streams.results.reading import Reader
 from tests.streams.results.script import load_function, write_declarations
 from tests.streams.results.verdict import Verdict, judge
@@ -105,18 +106,17 @@ async def run_with_faults(
     """Write the records of the programs, live or as old ones, and cause faults meanwhile. Return each one's verdict."""
     random = Random(trials[0].program.seed)
     now_ms = time.time_ns() // 1_000_000
-    start_ms = now_ms - now_ms % START_STEP_MS - (0 if is_live else REPLAY_AGE_MS)
     async with contextlib.AsyncExitStack() as stack:
         writers = []
         for program, _ in trials:
             client = await stack.enter_async_context(create_client(program, url))
             for topic in program.topics:
                 await client.connection.engine.topics.create(topic, program.partitions)
-            writers.append(Writer(program, client, start_ms))
+            writers.append(Writer(program, client, now_ms, is_live=is_live))
         feed = feed_live if is_live else feed_replay
         await feed(writers, lambda: Fleet(start_process, random), random)
         waits = [
-            wait_for_results(trial, Reader(writer.client, start_ms))
+            wait_for_results(trial, Reader(writer.client, writer.start_ms))
             for trial, writer in zip(trials, writers, strict=True)
         ]
         return await asyncio.gather(*waits)
@@ -125,10 +125,13 @@ async def run_with_faults(
 class Writer:
     """Writes the records of one program in their order."""
 
-    def __init__(self, program: Program, client: RedBroker, start_ms: int) -> None:
+    def __init__(self, program: Program, client: RedBroker, now_ms: int, *, is_live: bool) -> None:
         self.client = client
         self._program = program
-        self._start_ms = start_ms
+        self._is_live = is_live
+        self.start_ms = now_ms - now_ms % START_STEP_MS
+        if not is_live:
+            self.start_ms -= TWO_CLOCKS_AGE_MS if program.has_two_clocks else REPLAY_AGE_MS
         records = program.list_all_records()
         # With `idle`, records that come after a fault would rightly be late.
         parts = [records] if program.has_idle else [list(part) for _, part in groupby(records, attrgetter("part"))]
@@ -143,13 +146,17 @@ class Writer:
         """Write each record when the clock shows its time. Those that close the last windows follow at once."""
         last_ms = max((record.ms for record in self._program.records), default=0)
         for record in self._program.list_all_records():
-            due_ms = self._start_ms + min(record.ms, last_ms)
+            due_ms = self.start_ms + min(record.ms, last_ms)
             await asyncio.sleep(max(0, due_ms / 1000 - time.time()))
             await self._write(record)
 
     async def _write(self, record: Record) -> None:
-        value = None if record.value is None else b"%d" % record.value
-        timestamp_ms = self._start_ms + record.ms
+        time_ms = self.start_ms + record.ms
+        if self._program.has_time_in_value(record.topic):
+            value = json.dumps({"value": record.value, "ms": time_ms}).encode()
+        else:
+            value = None if record.value is None else b"%d" % record.value
+        timestamp_ms = None if self._program.is_stamped_when_written(record.topic, is_live=self._is_live) else time_ms
         await self.client.send_bytes(record.topic, value, key=record.key.encode(), timestamp_ms=timestamp_ms)
 
 

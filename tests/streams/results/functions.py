@@ -119,3 +119,11 @@ def add_until_quiet(gap_ms: int) -> Callable[[int, Any], None]:
 def forward_total(key: Any, ctx: Any) -> None:
     ctx.forward(ctx.state)
     ctx.state = None
+
+
+def get_event_time(event: dict[str, Any]) -> int:
+    return event["ms"]
+
+
+def get_event_value(event: dict[str, Any]) -> int | None:
+    return event["value"]

@@ -67,13 +67,14 @@ def lookup(scope: Scope, source: Stream, table: Table, *, how: str) -> Stream:
     require(not any(row.is_late for row in rows))
     require(find_overtaken_times(scope, source, table).isdisjoint(row.ms for row in rows))
     results = combine_pairs(pair_with_table(rows, table.get_rows, how=how))
-    grace_argument = f', grace="{scope.grace_ms}ms"{scope.idle_argument}' if scope.grace_ms else ""
+    waits = bool(scope.grace_ms) and not table.is_reference
+    grace_argument = f', grace="{scope.grace_ms}ms"{scope.idle_argument}' if waits else ""
     return Stream(
         code=f'{source.name}.join({table.name}, combine, how="{how}"{grace_argument})',
         key_type=source.key_type,
         shape=name_lookup(source, table),
         rows=results,
-        is_delayed=bool(scope.grace_ms),
+        is_delayed=waits,
     )
 
 
@@ -95,6 +96,8 @@ def find_overtaken_times(scope: Scope, source: Stream, table: Table) -> set[int]
 
 def name_lookup(source: Stream, table: Table) -> str:
     """Return the shape of a join of a stream with a table."""
+    if table.is_reference:
+        return "lookup_of_reference"
     if table.is_delayed:
         return "lookup_of_delayed"
     if source.is_delayed:
@@ -114,8 +117,10 @@ def lookup_global(scope: Scope, source: Stream, table: GlobalTable, *, how: str,
 
 @rule(Table, Table, weight=5, how=ALL_JOINS, is_stored=(False, True))
 def join_tables(scope: Scope, left: Table, right: Table, *, how: str, is_stored: bool) -> Table:
-    """JOIN ON the keys are equal."""
+    """JOIN ON the keys are equal. Only `timestamp=` shows which of two such tables has events."""
     require_same_keys(left, right)
+    if left.is_reference != right.is_reference:
+        require(any(map(scope.program.has_time_in_value, left.origins | right.origins)))
 
     def get_rows(time_ms: int) -> dict[Any, int]:
         pairs = pair_tables(left.get_rows(time_ms), right.get_rows(time_ms), how=how)
@@ -133,7 +138,8 @@ def join_tables(scope: Scope, left: Table, right: Table, *, how: str, is_stored:
 
 @rule(Table, Table, weight=5, how=INNER_OR_LEFT, factor=FACTORS, is_stored=(False, True))
 def foreign_key(scope: Scope, left: Table, right: Table, *, how: str, factor: int, is_stored: bool) -> Table:
-    """JOIN ON the key of the right row is a function of the left row."""
+    """JOIN ON the key of the right row is a function of the left row. Only the right one can be reference data."""
+    require(right.is_reference or not left.is_reference)
     require("window" not in (left.key_type, right.key_type))
     get_foreign_key = choose_key(factor, right.key_type)
 

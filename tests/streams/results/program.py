@@ -14,12 +14,17 @@ END_MS = 300_000
 """At this time, all windows of all programs have closed, also behind each other."""
 START_STEP_MS = 6_000
 """A run begins at a multiple of this time. The windows of a program repeat after it, so its results are the same."""
+STREAM_TOPICS = ("a", "b")
+REFERENCE_TOPIC = "r"
+"""Its rows have no event time. Their records have the time at which they are loaded."""
+TWO_CLOCKS_AGE_MS = 2 * 86_400_000
+"""How old the events of a program with two clocks are, unless they are written live."""
 
 
 class Record(NamedTuple):
     """One record of the input.
 
-    ms     its timestamp, from the start of the run
+    ms     its event time, from the start of the run. For reference data: when a live run writes it
     part   records with the same number pile up together, if the program runs as a backlog
     """
 
@@ -51,9 +56,12 @@ class Step(NamedTuple):
 class Program:
     """The steps of an app, its settings, and its records in the order in which they are written.
 
-    has_idle   the last windows close because of `idle=`. Otherwise a last record in each partition closes them
-    settings   of the app. No result may depend on `partitions`, on `detours`, or on them, except on `strict_order`
-    detours    the topics whose records first pass through an internal topic
+    has_idle          the last windows close because of `idle=`. Otherwise a last record in each partition closes them
+    settings          of the app. No result may depend on `partitions`, on `detours`, or on them, except on
+                      `strict_order`
+    detours           the topics whose records first pass through an internal topic
+    has_value_times   the `STREAM_TOPICS` have their event times in the values, and records with the time of writing.
+                      The rows of the other tables keep their event times as the timestamps of their records
     """
 
     seed: int
@@ -63,6 +71,21 @@ class Program:
     has_idle: bool
     settings: Mapping[str, int]
     detours: tuple[str, ...] = ()
+    has_value_times: bool = False
+
+    @property
+    def has_two_clocks(self) -> bool:
+        return self.has_value_times or REFERENCE_TOPIC in self.topics
+
+    def has_time_in_value(self, topic: str) -> bool:
+        return self.has_value_times and topic in STREAM_TOPICS
+
+    def is_stamped_when_written(self, topic: str, *, is_live: bool) -> bool:
+        """Return whether the producer leaves the timestamps of a topic to the clock.
+
+        Live reference data gets the time at which it is due, so that a slow writer does not change what is promised.
+        """
+        return self.has_time_in_value(topic) or (topic == REFERENCE_TOPIC and not is_live)
 
     @property
     def topics(self) -> list[str]:

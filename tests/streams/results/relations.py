@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tests.streams.results.operations import Row
+from tests.streams.results.program import REFERENCE_TOPIC
 
 
 class Undefined(Exception):
@@ -37,6 +38,11 @@ class Relation:
     late_topic: str | None = None
     name: str = ""
     origins: frozenset[str] = field(default_factory=frozenset)
+
+    @property
+    def is_reference(self) -> bool:
+        """Whether it is made of reference data alone."""
+        return self.origins == {REFERENCE_TOPIC}
 
 
 @dataclass(kw_only=True)

@@ -10,7 +10,7 @@ from typing import Any
 
 from tests.streams.results import functions
 from tests.streams.results.model import compute_results, count_late_rows, evaluate
-from tests.streams.results.program import END_MS, Program, Record
+from tests.streams.results.program import END_MS, TWO_CLOCKS_AGE_MS, Program, Record
 
 IMPORTS = """\
 from redbroker import RedBroker, hopping, session, sliding, tumbling
@@ -28,41 +28,53 @@ def write_declarations(program: Program) -> str:
     return write_function("def declare(app):", lines)
 
 
-def write_send(sender: str, record: Record) -> str:
+def write_send(program: Program, record: Record, *, is_live: bool) -> str:
     time = f"START_MS + {record.ms}".replace("+ -", "- ")
-    return f'await {sender}.send("{record.topic}", {record.value}, key="{record.key}", timestamp_ms={time})'
+    value = f'{{"value": {record.value}, "ms": {time}}}' if program.has_time_in_value(record.topic) else record.value
+    arguments = f'"{record.topic}", {value}, key="{record.key}"'
+    if not program.is_stamped_when_written(record.topic, is_live=is_live):
+        arguments += f", timestamp_ms={time}"
+    sender = "app" if is_live else "t"  # `t.send` waits for the app
+    return f"await {sender}.send({arguments})"
 
 
-def feed_one_by_one(records: list[Record]) -> list[str]:
+def write_aging(program: Program) -> str:
+    """Return the line that moves the clock past all records."""
+    age_ms = TWO_CLOCKS_AGE_MS if program.has_two_clocks else END_MS * 2
+    return f"await t.advance({age_ms // 1000})"
+
+
+def feed_one_by_one(program: Program) -> list[str]:
     """Old records. The app has processed each one before the next is written."""
-    return [f"await t.advance({END_MS * 2 // 1000})", *(write_send("t", record) for record in records)]
+    sends = [write_send(program, record, is_live=False) for record in program.list_all_records()]
+    return [write_aging(program), *sends]
 
 
-def feed_as_backlog(records: list[Record]) -> list[str]:
+def feed_as_backlog(program: Program) -> list[str]:
     """Old records. Each part is written while the app is stopped."""
-    lines = [f"await t.advance({END_MS * 2 // 1000})"]
-    for _, part in groupby(records, key=attrgetter("part")):
+    lines = [write_aging(program)]
+    for _, part in groupby(program.list_all_records(), key=attrgetter("part")):
         lines.append("async with t.backlog():")
-        lines += [f"    {write_send('t', record)}" for record in part]
+        lines += [f"    {write_send(program, record, is_live=False)}" for record in part]
     return lines
 
 
-def feed_live(records: list[Record]) -> list[str]:
+def feed_live(program: Program) -> list[str]:
     """Each record is written when the clock shows its time, unless it is out of order."""
     lines = []
     clock_ms = 0
-    for record in records:
+    for record in program.list_all_records():
         gap_ms = record.ms - clock_ms
         if gap_ms >= BURST_MS:
             lines.append(f"await t.advance({gap_ms / 1000})")
         elif gap_ms > 0:
             lines.append(f"t.clock.advance({gap_ms / 1000})")
         clock_ms = max(clock_ms, record.ms)
-        lines.append(write_send("app", record))
+        lines.append(write_send(program, record, is_live=True))
     return [*lines, "await t.settle()"]
 
 
-FEEDS: dict[str, Callable[[list[Record]], list[str]]] = {
+FEEDS: dict[str, Callable[[Program], list[str]]] = {
     "single": feed_one_by_one,
     "backlog": feed_as_backlog,
     "live": feed_live,
@@ -71,7 +83,7 @@ FEEDS: dict[str, Callable[[list[Record]], list[str]]] = {
 
 def write_feed(program: Program, mode: str) -> str:
     """Return the code of `feed(app, t)`, which sends the records in a test, and waits for all results."""
-    lines = FEEDS[mode](program.list_all_records())
+    lines = FEEDS[mode](program)
     if program.has_idle:
         lines.append(f"await t.advance({END_MS // 1000})")
     return write_function("async def feed(app, t):", lines)

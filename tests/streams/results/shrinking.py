@@ -71,12 +71,13 @@ def remove_records(program: Program) -> Iterator[Program]:
 
 
 def simplify_settings(program: Program) -> Iterator[Program]:
-    """Yield the program with fewer partitions, stops, settings or outputs, and without `ttl`, `idle` or detours."""
+    """Yield the program with fewer partitions, stops, settings or outputs, and without `ttl` and the other options."""
     for partitions in range(1, program.partitions):
         yield replace(program, partitions=partitions)
     yield replace(program, records=tuple(record._replace(part=0) for record in program.records))
     yield replace(program, has_idle=False)
     yield replace(program, detours=())
+    yield replace(program, has_value_times=False)
     for removed in sorted(program.settings.keys() - {"strict_order"}):  # that one changes what is promised
         yield replace(program, settings={name: value for name, value in program.settings.items() if name != removed})
     for changed in program.steps:

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from tests.streams.results.functions import accept_most, choose_key, multiply, scramble
 from tests.streams.results.operations import Row, collect_until_quiet, map_values
+from tests.streams.results.program import STREAM_TOPICS
 from tests.streams.results.relations import Stream, require
 from tests.streams.results.rules import FACTORS, KEY_TYPES, Scope, rule
-
-STREAM_TOPICS = ("a", "b")
 
 
 def read_topic(scope: Scope, topic: str) -> list[Row]:
@@ -18,7 +17,11 @@ def read_topic(scope: Scope, topic: str) -> list[Row]:
 
 def format_source(scope: Scope, topic: str) -> str:
     """Return the code for the stream of a topic."""
-    code = f'app.stream("{topic}", partitions={scope.program.partitions})'
+    arguments = f'"{topic}", partitions={scope.program.partitions}'
+    if scope.program.has_time_in_value(topic):
+        code = f"app.stream({arguments}, timestamp=get_event_time).map(get_event_value)"
+    else:
+        code = f"app.stream({arguments})"
     return f"{code}.repartition()" if topic in scope.program.detours else code
 
 

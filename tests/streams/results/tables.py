@@ -8,13 +8,15 @@ from typing import Any
 from tests.streams.results.functions import accept_most, choose_key, digest, scramble
 from tests.streams.results.groups import FOLDS, GROUP_FACTORS, format_fold, group_stream
 from tests.streams.results.operations import Row, collect_updates, group_by_key, keep_last, map_values, sort_by_time
-from tests.streams.results.program import END_MS
+from tests.streams.results.program import END_MS, REFERENCE_TOPIC
 from tests.streams.results.relations import GlobalTable, Stream, Table, has_ties, require
 from tests.streams.results.rules import FACTORS, KEY_TYPES, TTLS_MS, Scope, rule
 from tests.streams.results.streams import format_source, read_topic
 
 TABLE_TOPICS = ("c", "d")
 GLOBAL_TOPIC = "g"
+LOADED_MS = 100
+"""Reference data is complete before this time. Its later records write a row again, with the value that it has."""
 
 
 def list_store_arguments(scope: Scope, ttl_ms: int | None, *, is_in_time_order: bool) -> list[str]:
@@ -28,6 +30,7 @@ def list_store_arguments(scope: Scope, ttl_ms: int | None, *, is_in_time_order: 
 @rule(topic=(*TABLE_TOPICS, *TABLE_TOPICS, "a"), ttl_ms=TTLS_MS, has_history=(False, False, True))
 def table(scope: Scope, *, topic: str, ttl_ms: int | None, has_history: bool) -> Table:
     """Each key has its last record by offset. With `history`, it has its latest one, and late ones are dropped."""
+    require(not scope.program.has_time_in_value(topic))
     changes = read_topic(scope, topic)
     has_late_rows = any(change.is_late for change in changes)
     is_timed = not scope.program.disorder_ms and not has_late_rows
@@ -51,6 +54,21 @@ def table(scope: Scope, *, topic: str, ttl_ms: int | None, has_history: bool) ->
         has_history=has_history,
         late_rows=late_rows,
         updates=[change for change in changes if change.is_complete] if is_timed else None,
+        store=scope.name,
+    )
+
+
+@rule(topic=(REFERENCE_TOPIC,))
+def reference_table(scope: Scope, *, topic: str) -> Table:
+    """Its rows are valid for all events, however old these are. Writing a row again makes no event late."""
+    changes = read_topic(scope, topic)
+    rows = keep_last(changes)(LOADED_MS)
+    require(all(change.value == rows.get(change.key) for change in changes if change.ms > LOADED_MS))
+    return Table(
+        code=f'app.table("{topic}", partitions={scope.program.partitions}, store="{scope.name}")',
+        key_type="str",
+        get_rows=lambda time_ms: rows,
+        is_timed=True,
         store=scope.name,
     )
 
@@ -139,7 +157,10 @@ def regroup(scope: Scope, source: Table, *, factor: int, key_type: str, is_count
 
     call = "count().filter(lambda count: count != 0)" if is_count else "aggregate(list, append, remove).map(digest)"
     code = f'{source.name}.group_by(choose_key({factor}, "{key_type}")).{call}'
-    return Table(code=code, key_type=key_type, get_rows=get_rows, is_timed=source.is_timed)
+    # While a row is written again, it is in no group for a moment.
+    has_edits = any(record.topic == REFERENCE_TOPIC and record.ms > LOADED_MS for record in scope.program.records)
+    is_timed = source.is_timed and not (has_edits and REFERENCE_TOPIC in source.origins)
+    return Table(code=code, key_type=key_type, get_rows=get_rows, is_timed=is_timed)
 
 
 @rule(Table, weight=2)
