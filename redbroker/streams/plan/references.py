@@ -65,7 +65,7 @@ def _describe_reference(plan: Plan, source: Source, joins: Sequence[Node]) -> Re
 def _find_table_side(plan: Plan, node: Node) -> Node | None:
     """Return the parent of a join in which the other parent's events look up rows. None if there is no such side.
 
-    A join of tables by key treats its sides alike, so there only `timestamp=` tells them apart.
+    A join of tables by key treats its sides alike, so there only `timestamp=` distinguishes them.
     """
     if node.operation == "table_lookup":
         return node.parents[1]
