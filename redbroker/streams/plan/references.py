@@ -47,7 +47,7 @@ def _has_only_rows(plan: Plan, node: Node, event_nodes: set[Node]) -> bool:
 
 def _describe_reference(plan: Plan, source: Source, joins: Sequence[Node]) -> Reference | None:
     """Return where the rows of a source come from, and the events that join them in its task. None if none do."""
-    event_parents = []
+    event_parents: list[Node] = []
     for join in joins:
         table = _find_table_side(plan, join)
         if table is not None and source.node in list_in_task(table):
