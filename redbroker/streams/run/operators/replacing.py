@@ -15,6 +15,7 @@ from redbroker.streams.state.stores.view import StoredView
 
 if TYPE_CHECKING:
     from redbroker.streams.run.context import TaskContext
+    from redbroker.streams.run.references import JudgedTable
     from redbroker.streams.state.records import Records
     from redbroker.streams.state.stores.store import Store
     from redbroker.streams.state.values.serdes import Serde
@@ -32,6 +33,7 @@ class Replacing(Operator):
         self._key = key
         self._is_journaled = False  # whether a mixed batch needs the writes, too: see state/stores/journal.py
         self._replaced = replaced
+        self.references: list[JudgedTable] = []  # those that its rows come from; set by `Pipeline`
 
     async def process(self, records: Records) -> None:
         """Pass records to the wrapped operator. Their rows are loaded first, because it may write without reading."""
@@ -63,8 +65,11 @@ class Replacing(Operator):
         written = self._reads.written or []
         writes = [write for write in split_into_chunks(written, ITEMS_PER_WRITE) if write[0] is self._store.values]
         self._reads.written = None
+        stream_times_ms = records.now_ms
+        if not all(table.moves_time for table in self.references):  # versions must age although the time stands still
+            stream_times_ms = list(map(max, records.now_ms, records.times_ms))
         changes = []
-        for (_, field, old, new), time_ms, now_ms in zip(writes, records.times_ms, records.now_ms, strict=True):
+        for (_, field, old, new), time_ms, now_ms in zip(writes, records.times_ms, stream_times_ms, strict=True):
             changes.append(Replacement(field, None if old is MISSING else old, new, time_ms, now_ms))
         await self._replaced.add_changes(changes)
         self._reads.written = written if self._is_journaled else None

@@ -14,6 +14,7 @@ from redbroker.streams.plan.delays import compute_disorder_ms, compute_input_del
 from redbroker.streams.plan.nodes import Delay
 from redbroker.streams.run.operator import Transform
 from redbroker.streams.run.operators.foreign_key import Referenced
+from redbroker.streams.run.operators.replacing import Replacing
 from redbroker.streams.run.operators.sink import Sink
 from redbroker.streams.run.operators.table_join import TableJoin
 from redbroker.streams.run.tasks.diamonds import connect_diamonds
@@ -170,6 +171,8 @@ def _create_operators(
             operator.process = OrderCheck(task, node, operator.process).process  # type: ignore[method-assign]
         elif node.arguments.get("ttl"):
             operator.process = AgeCheck(task, node, operator.process).process  # type: ignore[method-assign]
+        if isinstance(operator, Replacing):
+            operator.references = task.references.list_tables(node)
         if isinstance(operator, TableJoin | Referenced):
             join = node.stores[0] if node.stores else node.name  # a join by foreign key is named after its store
             operator.count_unmatched = partial(task.counts.add, join, "unmatched")
