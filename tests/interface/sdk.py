@@ -261,9 +261,11 @@ def _signature(value: Any, *, bound: bool = False) -> str:
 def _text(annotation: Any) -> str:
     """An annotation without the parameters of our own generic types, which only type checkers use."""
     text = getattr(annotation, "__forward_arg__", annotation)
-    return re.sub(
-        r"\b(Flow|Stream|Table|Grouped\w*|GlobalTable|Windowed|\w*Queue|\w*Topic)\[(.*?)\](?=$|\])", r"\1", text
-    )
+    parameters = r"\[[^][]*\]"
+    for _ in range(3):  # they can have parameters of their own
+        parameters = rf"\[(?:[^][]|{parameters})*\]"
+    own_type = r"\b(Flow|Stream|Table|Grouped\w*|GlobalTable|Windowed|\w*Queue|\w*Topic)"
+    return re.sub(rf"{own_type}{parameters}(?=$|\])", r"\1", text)
 
 
 def _returned(value: Any) -> Iterator[type]:

@@ -126,7 +126,7 @@ class TypedTopic(Generic[K, V]):
         self.name = name
         self.partitions = partitions
         self.configs = without_units(configs)
-        self.has_declared_configs = True  # False if they are only defaults for a topic that the app creates
+        self._has_declared_configs = True  # False if they are only defaults for a topic that the app creates
         self.new_partitions = partitions  # if the app creates the topic. None: as the settings say
         self.types = key, value
         # `bytes` is the default of `value`. With a deserializer or a schema, it means that no type was declared.

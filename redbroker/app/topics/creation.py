@@ -115,7 +115,7 @@ class AppTopics:
         for name, declared in self._declared.items():
             topic = await topics.ensure(name, declared.new_partitions, declared.configs)
             warn_if_partitions_differ(declared, topic)
-            if declared.has_declared_configs and not any(reader.has_work_in(name) for reader in self._queues):
+            if declared._has_declared_configs and not any(reader.has_work_in(name) for reader in self._queues):
                 warn_if_configs_differ(declared, topic)
         for name, topic in list(topics.all().items()):
             if any(reader.has_work_in(name) for reader in self._readers):

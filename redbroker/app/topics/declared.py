@@ -42,7 +42,7 @@ class DeclaredTopic(Protocol):
     new_partitions: int | None
     value_type: Any
     has_schemas: bool
-    has_declared_configs: bool
+    _has_declared_configs: bool
 
     @property
     def configs(self) -> Mapping[str, ConfigValue]: ...
