@@ -91,7 +91,7 @@ async def test_the_fix_of_a_warning_works(case: Case, caplog: pytest.LogCaptureF
         await run.stop()
         if case.command is not None:
             await case.command(run, warnings[0])
-        if case.advice.needs_reset:
+        if case.advice.needs_reset and not case.skips_reset:
             assert "A reset deletes" in warnings[0]
             await run.reset()
         await check_fixed_program(run, case, caplog)

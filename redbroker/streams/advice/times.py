@@ -34,7 +34,9 @@ UNTIMED_DELETION = Advice(
     "redbroker.streams.counts",
     "{record} deletes its key, but timestamp= has no time for None. So it gets the stream time, and records"
     " near it may see the wrong row.",
-    fix="if that matters, omit timestamp=, and send each record with its time.",
+    fix="if that matters, omit timestamp=, and send each record with its time. If windows or a join of two streams"
+    " follow, reset the app, too.",
+    needs_reset=True,
 )
 TIME_AHEAD = Advice(
     "redbroker.streams.counts",

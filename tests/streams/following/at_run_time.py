@@ -263,10 +263,19 @@ def is_ahead_of_clock(app: RedBroker, is_fixed: bool) -> list[Step]:
     return [Send("in", "a", 1, 3_600 + 1_800)]
 
 
-@follows(times.UNTIMED_DELETION, [[1, 5], [1, None]], notices=CHANGED)
+@follows(times.UNTIMED_DELETION, [[1, 5], [1, None]], notices=CHANGED, skips_reset=True)
 def deletes_without_time(app: RedBroker, is_fixed: bool) -> list[Step]:
     rows = app.table("rows", timestamp=None if is_fixed else lambda row: row["ms"])
     app.stream("in").join(rows, lambda value, row: [value, row and 5], how="left").to("out")
+    row = Send("rows", "a", lambda time_ms: {"ms": time_ms})
+    return [row, Send("in", "a", 1, 1), Send("rows", "a", None, 2), Send("in", "a", 1, 3)]
+
+
+@follows(times.UNTIMED_DELETION, [1, 1])
+def deletes_without_time_before_windows(app: RedBroker, is_fixed: bool) -> list[Step]:
+    rows = app.table("rows", timestamp=None if is_fixed else lambda row: row["ms"])
+    joined = app.stream("in").join(rows, lambda value, row: value)
+    joined.group_by_key().windowed_by(tumbling("1h")).count().to("out")
     row = Send("rows", "a", lambda time_ms: {"ms": time_ms})
     return [row, Send("in", "a", 1, 1), Send("rows", "a", None, 2), Send("in", "a", 1, 3)]
 

@@ -52,6 +52,7 @@ class Case:
     command   the part of the fix that is no change of the program. It gets the warning
     notices   warnings without a fix that the first start after the fix may log, since the program has changed
     is_rolling  whether the earlier version still runs at the refused start
+    skips_reset  whether the advice names a reset only for other programs
     """
 
     program: Program
@@ -63,6 +64,7 @@ class Case:
     command: Callable[[Deployments, str], Any] | None = None
     notices: Sequence[Advice] = ()
     is_rolling: bool = False
+    skips_reset: bool = False
 
 
 CASES: list[Case] = []
