@@ -17,9 +17,9 @@ import orjson
 from pydantic import VERSION, BaseModel, TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
+from redbroker.base.differences import describe_difference
 from redbroker.base.types import format_record_position
 from redbroker.base.value_limits import limit_json_decoder
-from redbroker.client.differences import describe_difference
 from redbroker.client.errors import DeserializationError
 from redbroker.client.types import ConsumerRecord
 from redbroker.streams.state.values.any_value import decode_value, remove_schema_ids

@@ -19,7 +19,7 @@ from pydantic.alias_generators import to_camel
 from typing_extensions import TypedDict
 
 from redbroker.app.values.encoding import cached_serializer
-from redbroker.client.differences import describe_difference
+from redbroker.base.differences import describe_difference
 from redbroker.client.errors import DeserializationError
 from redbroker.client.serializers import BYTES, JSON, STR, decode_record, make_serializer
 from redbroker.client.types import ConsumerRecord

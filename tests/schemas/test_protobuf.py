@@ -10,7 +10,7 @@ import pytest
 from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, ProtobufSerializer
 
 from redbroker import DeserializationError, Protobuf, RedBroker, SerializationError
-from redbroker.client.differences import describe_difference
+from redbroker.base.differences import describe_difference
 from redbroker.schemas.registry import WriterSchema
 from tests.clients.schemas import protobuf_cases
 from tests.support.apps import instance_of

@@ -136,7 +136,7 @@ class Declarations:
         If the topic declares no type for its values, they are written as plain JSON that other apps can read.
         """
         typed_topic = self.topics.get(topic)
-        result_serde = self.topology.types.value.adapt_for_other_apps()
+        result_serde = self.topology.types.output
         if typed_topic is None:
             return undeclared_serdes(result_serde)
         key_serde, value_serde = typed_topic.serdes

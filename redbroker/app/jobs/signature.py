@@ -21,7 +21,7 @@ from pydantic_core import core_schema
 
 from redbroker.app.jobs.job import Job
 from redbroker.base.callables import check_callable, is_decorated, resolve_signature, unwrap_layers
-from redbroker.client.differences import describe_difference
+from redbroker.base.differences import describe_difference
 from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_structs, make_adapter
 
 __all__ = ["Signature", "UnknownCall"]

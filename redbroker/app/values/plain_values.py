@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 
 from redbroker.app.values.class_names import ClassNames, with_names
-from redbroker.client.differences import describe_difference
+from redbroker.base.differences import describe_difference
 from redbroker.client.serializers import BY_ALIAS_OR_NAME, has_structs, make_adapter, make_serializer
 from redbroker.schemas.declared import Declared
 from redbroker.schemas.named import Named, attach_name, copy_branch_origin

@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection
 from datetime import datetime, time, timedelta
 from typing import Any, SupportsFloat
 
+from redbroker.base.differences import Difference, describe_difference, iter_differences
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.folded_log import Reminders
-from redbroker.client.differences import Difference, describe_difference, iter_differences
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.values.topic_schema"))
 

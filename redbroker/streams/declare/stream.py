@@ -27,7 +27,6 @@ from redbroker.streams.declare.summaries import (
     RANKING_KEY,
     Divisible,
     Summable,
-    choose_result_serde,
     declare_extreme,
     declare_mean,
     declare_sum,
@@ -63,7 +62,7 @@ from redbroker.streams.run.operators.table_lookup import TableLookup
 from redbroker.streams.run.tombstones import NoneGuard, NoneRule
 from redbroker.streams.state.records import Records
 from redbroker.streams.state.values.encodings import detect_encoding
-from redbroker.streams.state.values.passed_on import adapt_to_passed_on, is_passed_on
+from redbroker.streams.state.values.passed_on import adapt_to_output
 from redbroker.streams.state.values.serdes import CustomSerde, Serde
 from redbroker.streams.state.values.shapes import add_json_fallback
 from redbroker.streams.state.values.windowed_key import WindowedKey, WindowedSerde
@@ -672,8 +671,7 @@ class Stream(Flow[K, V]):
             key, value = self._app.serdes(topic)
             if isinstance(self._key, WindowedSerde) and not isinstance(key, CustomSerde):
                 key = self._key.adapt_for_other_apps()
-            if is_passed_on(self._value):
-                value = adapt_to_passed_on(value)
+            value = adapt_to_output(value, self._value)
             return lambda task: Sink(task, topic, key, add_json_fallback(value))
 
         if callable(topic):
@@ -1068,7 +1066,7 @@ class Grouped(Flow[K, V]):
         """Add `sum`, `mean`, `min`, `max` or `top` to the topology, and return its stored table."""
         name = store or self._app.topology.new_name(summary.name)
         key = self._key
-        value = choose_result_serde(self, summary)
+        value = self._types.value
         table = add_stored_table(
             self, summary.name, lambda task: SummaryAggregate(task, name, key, summary), value, store=name, ttl=ttl
         )

@@ -20,8 +20,6 @@ from redbroker.streams.run.operators.summaries import (
     make_table_sum,
     make_top,
 )
-from redbroker.streams.state.values.passed_on import adapt_to_passed_on
-from redbroker.streams.state.values.serdes import Serde
 
 Number = TypeVar("Number", covariant=True, default=Any)
 Function = Callable[..., Any]
@@ -70,12 +68,7 @@ def declare_top(flow: Flow[Any, Any], n: int, function: Function | None, distinc
             " that names the row, to list each row with the highest number that it has ever had"
         )
     identify = None if distinct is None else _adapt_function(flow, distinct)
-    return make_top(n, _adapt_function(flow, function), identify, adapt_to_passed_on(flow._types.state))
-
-
-def choose_result_serde(flow: Flow[Any, Any], summary: Summary) -> Serde:
-    """Return the serde for the results of a summary. Those of `top` are whole values, whose fields can be NaN."""
-    return adapt_to_passed_on(flow._types.value) if summary.name == "top" else flow._types.value
+    return make_top(n, _adapt_function(flow, function), identify, flow._types.kept_values)
 
 
 def rank_keys(results: Flow[Any, Any], n: int, function: Function | None, store: str | None) -> Any:

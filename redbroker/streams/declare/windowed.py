@@ -16,7 +16,6 @@ from redbroker.streams.declare.summaries import (
     RANKING_KEY,
     Divisible,
     Summable,
-    choose_result_serde,
     declare_extreme,
     declare_mean,
     declare_sum,
@@ -476,7 +475,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
         windows = self._windows
         key = self._key
         name = store or self._app.topology.new_name(operation)
-        value = self._types.value if summary is None else choose_result_serde(self, summary)
+        value = self._types.value
         state: Serde = self._types.state
         convert_results = None
         if summary is not None:

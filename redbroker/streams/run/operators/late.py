@@ -11,6 +11,7 @@ from redbroker.streams.run.operators.sink import Sink
 from redbroker.streams.state.records import Records
 from redbroker.streams.state.stream_time import IDLE_CAUSE
 from redbroker.streams.state.timestamps import format_time
+from redbroker.streams.state.values.passed_on import adapt_to_output
 
 if TYPE_CHECKING:
     from redbroker.streams.run.context import TaskContext
@@ -72,7 +73,11 @@ class LateRecords:
         self._sink: Sink | None = None
         if aggregation.late_topic is not None:
             key = aggregation.key.adapt_for_other_apps()
-            value = aggregation.value.adapt_for_other_apps()
+            types = task.plan.types
+            if aggregation.value is types.value:
+                value = adapt_to_output(types.output, types.value)
+            else:
+                value = aggregation.value.adapt_for_other_apps()
             self._sink = Sink(task, aggregation.late_topic, key, value)
 
     async def report(self, records: Records, is_late: Sequence[bool]) -> None:

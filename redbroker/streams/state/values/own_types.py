@@ -30,7 +30,8 @@ from pydantic_core import from_json, to_json
 
 from redbroker.base.advice import Advice
 from redbroker.base.callables import resolve_signature
-from redbroker.streams.state.values.serdes import JSON, TEXT, Serde, StringSerde
+from redbroker.streams.state.values.passed_on import encode_keeping_nan
+from redbroker.streams.state.values.serdes import JSON, TEXT, Serde, StringSerde, encode_json
 from redbroker.streams.state.values.shapes import (
     BLANKS,
     CONTAINER_TYPES,
@@ -66,7 +67,7 @@ ALWAYS_KNOWN_TYPES = (
 TOP_LEVEL_ONLY_TYPES = (bytes, WindowedKey)
 NOT_JSON = "cannot be stored as JSON. Fix: return dict, list, str, numbers or bool"
 NOT_A_KEY = "cannot be a key. Fix: return text or a number. For several values: a dataclass, or text with all of them"
-encode_json, decode_json = JSON
+decode_json = JSON.decode
 
 TYPE_NOT_RESTORED = Advice(
     "redbroker.streams.continuation",
@@ -138,8 +139,12 @@ class Types:
         self.state = ResultSerde(self._encode_state, self._decode_state)
         """The serde for state, such as aggregates, which is passed again to the function that has made it.
 
-        It restores enums and UUIDs, whereas `value` decodes them as plain strings or numbers.
+        It restores enums and UUIDs, whereas `value` decodes them as plain strings or numbers. It rejects NaN.
         """
+        self.kept_values = ResultSerde(partial(self._encode, is_state=True), self._decode_state)
+        """Like `state`, for whole values that an operation keeps and does not compute. They may have NaN."""
+        self.output = ResultSerde(partial(self._encode, keeps_nan=False), self._decode).adapt_for_other_apps()
+        """The serde for topics without a type, which writes only valid JSON."""
         self.key = KeySerde(self._encode_key, self._decode_key)
 
     def declare(self, *types: Any) -> None:
@@ -200,7 +205,7 @@ class Types:
 
     # --- values --------------------------------------------------------------------------------------------------
 
-    def _encode(self, value: Any, is_state: bool = False) -> bytes | None:
+    def _encode(self, value: Any, is_state: bool = False, keeps_nan: bool = True) -> bytes | None:
         """Encode a value as JSON, together with what is needed to restore the types that JSON does not have.
 
         Such types are listed in a first line, each with the path to its object within the value:
@@ -209,30 +214,30 @@ class Types:
             {"best": Song("Radio")}    @[["Song","best"]]⏎{"best":{"name":"Radio"}}
 
         Tuples are noted in white space after the JSON (`append_shape`). With `is_state`, so are enums and UUIDs. Raises
-        TypeError for a type that the app does not know.
+        TypeError for a type that the app does not know, and ValueError for NaN, unless `keeps_nan`.
         """
         if type(value) in SCALAR_TYPES:
-            return encode_json(value)
+            return encode_json(value, keeps_nan=keeps_nan)
         if type(value) in CONTAINER_TYPES or is_enum_or_uuid(type(value)):
             try:
-                data = encode_json(value) or b""
+                data = encode_json(value, keeps_nan=keeps_nan) or b""
             except TypeError:  # it may contain objects that need a type name
                 typed_parts: list[list[Any]] = []
-                json_value = self._extract_types(value, path=[], typed_parts=typed_parts)
+                json_value = self._extract_types(value, path=[], typed_parts=typed_parts, keeps_nan=keeps_nan)
                 if not typed_parts:
                     raise
-                data = b"@%b\n%b" % (orjson.dumps(typed_parts), encode_json(json_value) or b"")
+                data = b"@%b\n%b" % (orjson.dumps(typed_parts), encode_json(json_value, keeps_nan=keeps_nan) or b"")
             # The name "" means that the type is not noted.
             get_type_name = self._get_enum_or_uuid_name if is_state else lambda value_type: ""
             return append_shape(value, data, get_type_name)
-        name, data = self._encode_with_type_name(value)
+        name, data = self._encode_with_type_name(value, keeps_nan=keeps_nan)
         return b"@%b\n%b" % (orjson.dumps([[name]]), data)
 
     def _encode_state(self, value: Any) -> bytes | None:
         """Encode an aggregate or other state. Counts and sums change with each record, so they take a short way."""
         if type(value) is int and value.bit_length() < 64:
             return b"%d" % value
-        return self._encode(value, is_state=True)
+        return self._encode(value, is_state=True, keeps_nan=False)
 
     def _decode_state(self, data: bytes | None) -> Any:
         """Decode what `_encode_state` has made."""
@@ -240,21 +245,23 @@ class Types:
             return from_json(data)
         return self._decode(data, is_state=True)
 
-    def _extract_types(self, value: Any, path: list[Any], typed_parts: list[list[Any]]) -> Any:
+    def _extract_types(self, value: Any, path: list[Any], typed_parts: list[list[Any]], keeps_nan: bool) -> Any:
         """Return a value with only JSON types. Append `[type name, *path]` to `typed_parts` for each converted part.
 
         `path` has the keys and indexes that lead to the value. Raises TypeError for what cannot be stored there.
         """
         value_type = type(value)
         if value_type is dict:
-            return {key: self._extract_types(item, [*path, key], typed_parts) for key, item in value.items()}
+            return {key: self._extract_types(item, [*path, key], typed_parts, keeps_nan) for key, item in value.items()}
         if value_type in (list, tuple):
-            return [self._extract_types(item, [*path, index], typed_parts) for index, item in enumerate(value)]
+            return [
+                self._extract_types(item, [*path, index], typed_parts, keeps_nan) for index, item in enumerate(value)
+            ]
         if value_type in SCALAR_TYPES or is_enum_or_uuid(value_type):
             return value
         if value_type in TOP_LEVEL_ONLY_TYPES:
             raise TypeError(f"{value_type.__name__} cannot be stored within other values. Fix: return text instead")
-        name, data = self._encode_with_type_name(value)
+        name, data = self._encode_with_type_name(value, keeps_nan=keeps_nan)
         typed_parts.append([name, *path])
         return from_json(data)
 
@@ -333,7 +340,9 @@ class Types:
 
     # --- types ---------------------------------------------------------------------------------------------------
 
-    def _encode_with_type_name(self, value: Any, rejection: str = NOT_JSON) -> tuple[str, bytes]:
+    def _encode_with_type_name(
+        self, value: Any, rejection: str = NOT_JSON, *, keeps_nan: bool = False
+    ) -> tuple[str, bytes]:
         """Return the name of a value's type, and the value encoded as in a topic of this type.
 
         Raises TypeError if the app does not know the type, or knows another one by its name. `rejection` is what the
@@ -351,7 +360,9 @@ class Types:
             )
         if known_type is not value_type:
             raise TypeError(f"the app has two types with the name {name}. Fix: rename one of them")
-        return name, self._get_serde(value_type).encode(value) or b""
+        serde = self._get_serde(value_type)
+        data = encode_keeping_nan(serde, value) if keeps_nan else serde.encode(value)
+        return name, data or b""
 
     def _find_serde(self, name: str, fallback: Serde) -> Serde:
         """Return the serde that decodes stored objects of the type `name`, and checks that they still fit it.

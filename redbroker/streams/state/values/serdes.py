@@ -73,11 +73,11 @@ STRICT_JSON_OPTIONS = (
 )
 
 
-def encode_json(value: Any, options: int | None = STRICT_JSON_OPTIONS) -> bytes | None:
+def encode_json(value: Any, options: int | None = STRICT_JSON_OPTIONS, *, keeps_nan: bool = False) -> bytes | None:
     """Encode a value as JSON. None stays None.
 
-    Raises TypeError for what JSON would change, and ValueError for NaN and infinite numbers. With `options=None`, dates
-    become strings and dataclasses become objects.
+    Raises TypeError for what JSON would change, and ValueError for NaN and infinite numbers, unless `keeps_nan`. With
+    `options=None`, dates become strings and dataclasses become objects.
     """
     if value is None:
         return None
@@ -87,15 +87,18 @@ def encode_json(value: Any, options: int | None = STRICT_JSON_OPTIONS) -> bytes 
         if "64-bit" in str(error):  # orjson cannot encode such a large integer, but pydantic can
             # pydantic would also accept what we must reject, such as a date. So check each item with orjson first.
             for item in _get_items(value):
-                encode_json(item, options)
-            return _reject_nan(to_json(value, inf_nan_mode="constants"))
+                encode_json(item, options, keeps_nan=keeps_nan)
+            data = to_json(value, inf_nan_mode="constants")
+            return data if keeps_nan else _reject_nan(data)
         if "key must be str" in str(error):
             raise TypeError("a dict has a key that is not text, as JSON needs it. Fix: {str(key): …}") from None
         raise TypeError(
             f"{type(value).__name__} cannot be stored as JSON: {error}. Fix: use dict, list, str, numbers or bool."
         ) from None
     if data.find(b"null") >= 0:  # orjson writes this for NaN and infinite numbers, too. `in` takes twice as long
-        _reject_nan(to_json(value, inf_nan_mode="constants"))
+        exact_data = to_json(value, inf_nan_mode="constants")
+        if _has_nan(exact_data):
+            return exact_data if keeps_nan else _reject_nan(exact_data)
     return data
 
 
@@ -108,9 +111,13 @@ def _get_items(value: Any) -> Iterable[Any]:
 
 def _reject_nan(data: bytes) -> bytes:
     """Return JSON unchanged. Raises ValueError if it has NaN or an infinite number outside of strings."""
-    if (b"NaN" in data or b"Infinity" in data) and not _is_json(data):
+    if _has_nan(data):
         raise ValueError("NaN and infinite numbers cannot be stored as JSON. Fix: use None instead")
     return data
+
+
+def _has_nan(data: bytes) -> bool:
+    return (b"NaN" in data or b"Infinity" in data) and not _is_json(data)
 
 
 def _is_json(data: bytes) -> bool:

@@ -11,7 +11,7 @@ from zoneinfo import ZoneInfo
 import pytest
 from pydantic import BaseModel, Field, PrivateAttr, SecretStr
 
-from redbroker.client.differences import describe_difference
+from redbroker.base.differences import describe_difference
 
 
 @dataclasses.dataclass(eq=False)
