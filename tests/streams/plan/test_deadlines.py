@@ -99,7 +99,7 @@ async def test_a_quiet_partition_follows_when_the_grace_behind_it_is_over(app: R
     counts.windowed_by(tumbling("1m", grace="5m")).final().reduce(add).to("totals")
     async with app.test() as t:
         start_ms = t.clock.now_ms() - 3_600_000
-        for key, minute in (BEHIND, 0), (BUSY, 0), (BUSY, 7), (BEHIND, 2), (BUSY, 20):
+        for key, minute in (BEHIND, 0), (BUSY, 0), (BUSY, 7), (BEHIND, 1), (BUSY, 20):
             await t.send("sales", 1, key=key, timestamp_ms=start_ms + minute * MINUTE_MS)
         assert await t.sent("totals") == [b"2", b"1", b"1"]
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from redbroker.streams.plan.timing import has_timers
 from redbroker.streams.run.operators.sink import Sink
 from redbroker.streams.run.operators.time_windows import FinalTimeWindows
+from redbroker.streams.state.silence import PATIENCE_MAX_MS
 
 if TYPE_CHECKING:
     from redbroker.streams.plan.nodes import Node
@@ -18,9 +19,15 @@ if TYPE_CHECKING:
 class HeldResults:
     """The operators of one task that send results when the stream time reaches some value."""
 
-    def __init__(self, operators: Mapping[Node, Operator], delays: Mapping[Operator, int]) -> None:
-        """`operators` has parents before their children. `delays` says how far each is behind the stream time."""
+    def __init__(
+        self, operators: Mapping[Node, Operator], delays: Mapping[Operator, int], *, has_own_time: bool
+    ) -> None:
+        """`operators` has parents before their children. `delays` says how far each is behind the stream time.
+
+        `has_own_time` says that each partition has its own stream time, so that another one can be behind this one.
+        """
         self._delays = delays
+        self._lag_ms = PATIENCE_MAX_MS if has_own_time else 0
         self._holders: list[Operator] = []
         self._holders_by_topic: dict[str, set[Operator]] = {}
         self._windows_by_topic: dict[str, list[FinalTimeWindows]] = {}  # if these alone feed the windows behind it
@@ -47,12 +54,13 @@ class HeldResults:
         """Return the time before which an internal topic has all its records, when the task is at `now_ms`.
 
         That is `delay_ms` earlier, the longest delay of its records. But final windows can only send results from the
-        start of the oldest open one. So a day of hourly results is complete as soon as its last hour is.
+        start of the oldest open one. So a day of hourly results is complete as soon as its last hour is. If another
+        partition can be behind, it can still open a window that has closed here, and that counts as open.
         """
         starts_ms = []
         for operator in self._windows_by_topic.get(topic, ()):
             # A window that is due stays open until its last result is sent, which can take several commits.
-            watermark_ms = int(min(now_ms - self._delays[operator], operator.next_due_ms - 1))
+            watermark_ms = int(min(now_ms - self._delays[operator] - self._lag_ms, operator.next_due_ms - 1))
             starts, _ = operator.windows.starts([max(0, watermark_ms - operator.windows.grace_ms)])
             starts_ms.append(starts[0])
         if not starts_ms:

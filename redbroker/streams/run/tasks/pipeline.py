@@ -61,7 +61,8 @@ class Pipeline:
         self._delays: dict[Operator, int] = {}  # how far the input of each can be behind the stream time, in ms
         self.sink_delays: dict[str, int] = {}
         self._set_delays(operators)
-        self.held_results = HeldResults(operators, self._delays)
+        has_own_time = not all(source.is_awaited for source in subtopology.sources)
+        self.held_results = HeldResults(operators, self._delays, has_own_time=has_own_time)
         self.due_order = DueOrder(operators, self._delays)
         task.left_out.install_guards(operators)
         self.sources = {source.topic: operators[source.node] for source in subtopology.sources}

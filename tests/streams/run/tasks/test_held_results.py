@@ -56,3 +56,20 @@ async def test_the_second_window_waits_for_results_that_take_several_commits(
                 await t.send("flights", hour, timestamp_ms=MONDAY_MS + hour * HOUR_MS)
         flights_by_day = Counter(hour // 24 for hour in hours)
         assert list(map(int, await t.sent("totals"))) == [flights_by_day[day] for day in range(3)]
+
+
+@pytest.mark.parametrize(("size", "minutes", "wait_minutes"), [("10m", 10, 10), ("1h", 60, 60), ("1d", 1440, 60)])
+async def test_the_second_window_waits_for_a_partition_that_is_behind_and_has_no_open_window(
+    app: RedBroker, size: str, minutes: int, wait_minutes: int
+) -> None:
+    counts = app.stream("flights", partitions=2).group_by_key().windowed_by(tumbling(size)).final().count()
+    totals = counts.group_by(lambda count: "all").windowed_by(tumbling(size))
+    totals.final().reduce(lambda one, other: one + other).to("totals")
+    ahead, behind = "k2", "k3"  # in different partitions
+    closing_minute = minutes + wait_minutes
+    async with app.test() as t:
+        for key, minute in (ahead, 0), (ahead, closing_minute - 1), (behind, minutes - 1), (ahead, closing_minute):
+            assert await t.sent("totals") == []
+            await t.send("flights", 1, key=key, timestamp_ms=MONDAY_MS + minute * 60_000)
+        await t.send("flights", 1, key=behind, timestamp_ms=MONDAY_MS + closing_minute * 60_000)
+        assert await t.sent("totals") == [b"2"]
