@@ -106,14 +106,16 @@ class References:
         self._saved = {topic: table.encode() for topic, table in self.by_topic.items()}
         self._are_judged = all(table.verdict is not None for table in self.by_topic.values())
 
-    async def judge(self, inputs: Mapping[str, WaitingRecords], clock_ms: int) -> bool:
+    async def judge(self, inputs: Mapping[str, WaitingRecords], clock_ms: int, seen_ms: int) -> bool:
         """Judge the tables that have rows, if events exist. Return whether the task may take its next records now."""
         if self._are_judged or not any(map(len, inputs.values())):
             return True
         had_events = self._has_events(inputs)
+        has_processed_events = any(inputs[topic].offset for topic in inputs if topic not in self.by_topic)
+        processed_ms = seen_ms if has_processed_events else -1
         try:
             for table in self._list_unjudged(inputs):
-                table.verdict = await self._load_verdict(table.reference, clock_ms)
+                table.verdict = await self._load_verdict(table.reference, clock_ms, processed_ms)
                 if table.verdict is None and had_events:  # retention has emptied a topic upstream
                     table.verdict = Verdict(is_reference=table.reference.events_have_timestamp)
         except KafkaError:
@@ -133,7 +135,7 @@ class References:
                 tables.append(table)
         return tables
 
-    async def _load_verdict(self, reference: Reference, clock_ms: int) -> Verdict | None:
+    async def _load_verdict(self, reference: Reference, clock_ms: int, processed_ms: int) -> Verdict | None:
         """Judge a table by all partitions, since one partition can get its first row late. None if a side is empty."""
         sources = self._subtopology.plan.sources
         events = await load_time_span(self._engine, [sources[topic] for topic in reference.event_topics])
@@ -144,7 +146,9 @@ class References:
             return None
         first_row_ms = max(span.first_ms for span in row_spans if span is not None)
         has_timestamp = reference.events_have_timestamp
-        return judge_table(first_row_ms, events, events_have_timestamp=has_timestamp, clock_ms=clock_ms)
+        return judge_table(
+            first_row_ms, events, events_have_timestamp=has_timestamp, clock_ms=clock_ms, processed_ms=processed_ms
+        )
 
     def list_tables(self, node: Node) -> list[JudgedTable]:
         """Return the tables of this task from which a node gets its rows. Empty if it has events, too."""

@@ -62,16 +62,22 @@ class RowLimit(NamedTuple):
     first_ms: float = -1
 
 
-def judge_table(first_row_ms: int, events: TimeSpan, *, events_have_timestamp: bool, clock_ms: int) -> Verdict:
-    """Return how to treat a table whose first row has this time. `events_have_timestamp` stands for `timestamp=`."""
-    if _was_loaded_later(first_row_ms, events, clock_ms):
+def judge_table(
+    first_row_ms: int, events: TimeSpan, *, events_have_timestamp: bool, clock_ms: int, processed_ms: int = -1
+) -> Verdict:
+    """Return how to treat a table whose first row has this time.
+
+    events_have_timestamp   stands for `timestamp=`
+    processed_ms            the time up to which the task has already processed events; -1 if it has processed none
+    """
+    if _was_loaded_later(first_row_ms, events, clock_ms, processed_ms):
         return Verdict(is_reference=True, loaded_ms=first_row_ms)
     if events_have_timestamp:
         return Verdict(is_reference=True, dated_until_ms=events.written_ms - HOUR_MS)
     return Verdict()
 
 
-def _was_loaded_later(first_row_ms: int, events: TimeSpan, clock_ms: int) -> bool:
+def _was_loaded_later(first_row_ms: int, events: TimeSpan, clock_ms: int, processed_ms: int) -> bool:
     """Return whether the table begins long after the last event, or was written together with old events.
 
     A table that merely begins later than its events is not: these may be orders from before the first customer.
@@ -80,6 +86,8 @@ def _was_loaded_later(first_row_ms: int, events: TimeSpan, clock_ms: int) -> boo
         return True
     if events.written_ms - events.first_ms > MINUTE_MS:
         written_ms = events.written_ms
+    elif first_row_ms - processed_ms <= HOUR_MS:
+        return False  # the app runs live: the table was empty so far, or compaction has removed its earlier rows
     elif clock_ms - events.first_ms > HOUR_MS:
         written_ms = clock_ms  # the events do not say when they were written, so it may have been just now
     else:

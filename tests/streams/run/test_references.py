@@ -238,6 +238,24 @@ async def test_the_backlog_of_a_live_program_is_joined_as_of_each_event(app: Red
 
 
 @pytest.mark.parametrize("time", [get_ms, None])
+async def test_a_live_program_whose_table_was_empty_for_hours_has_one_clock(app: RedBroker, time: Time) -> None:
+    orders = app.stream("orders", timestamp=time, partitions=1)
+    orders.join(app.table("customers", partitions=1), lambda order, city: [city], how="left").to("cities")
+    async with app.test(start=START) as t:
+        for _ in range(3):
+            await t.send("orders", {"ms": t.clock.now_ms()}, key="ann")
+            await t.advance("50m")
+        await t.send("customers", "Rome", key="ann")
+        async with t.backlog():
+            for city in "Oslo", "Bern":
+                await t.advance(60)
+                await t.send("orders", {"ms": t.clock.now_ms()}, key="ann")
+                await t.advance(60)
+                await t.send("customers", city, key="ann")
+        assert (await t.sent("cities"))[3:] == [b'["Rome"]', b'["Oslo"]']
+
+
+@pytest.mark.parametrize("time", [get_ms, None])
 async def test_an_event_that_misses_the_row_of_its_time_is_late(
     app: RedBroker, time: Time, warnings: list[str]
 ) -> None:
