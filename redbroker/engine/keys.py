@@ -131,7 +131,7 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           noted <lookup> deleted   time of the latest deletion in its table
                           due        stream time of its next delayed results for an internal topic
                           wanted     time of a record that waits for the delayed results of other tasks
-                          lag        how far its last write was behind the other tasks, see streams/state/silence.py
+                          lag        the most by which a write was behind other tasks, see streams/state/silence.py
                           held <topic>             "<commit> <due> <delay>" of the results that it holds back for an
                                                    internal topic. Only valid while that is the last commit
                           in <topic>               next offset to read

@@ -6,8 +6,8 @@
     may follow to                                    12:00   12:05
 
 The rule: a task may go to the time that the others had a while ago, if it has processed all its records, and none was
-written since. That while is `QUIET_MS`, plus twice the lag of its last write. So a producer that is behind, but keeps
-sending, sets the time of its partition itself. And the task stays `STALL_MS` behind the clock, in case it stalls.
+written since. That while is `QUIET_MS`, plus twice the largest lag that it has had. So a producer that is behind, if
+only at times, sets the time of its partition. And the task stays `STALL_MS` behind the clock, in case it stalls.
 """
 
 from __future__ import annotations
@@ -42,11 +42,11 @@ class Look(NamedTuple):
 class Silence:
     """Follows for how long nothing was written to the partition of one task, and what the others did meanwhile.
 
-    lag_ms      how far its last write was behind the time that the others had before it; None if it was not measured
+    lag_ms      the most by which a write was behind the time that the others had before it
     follow_ms   the stream time up to which the task may release what it holds; -1 if it must not follow
     """
 
-    def __init__(self, lag_ms: int | None = None) -> None:
+    def __init__(self, lag_ms: int = 0) -> None:
         self.lag_ms = lag_ms
         self.follow_ms = -1
         self._passed_ms = -1  # the latest time that the others had long enough ago
@@ -57,7 +57,7 @@ class Silence:
     @property
     def _patience_ms(self) -> int:
         """How long the partition must be silent after the others have reached a time."""
-        return min(QUIET_MS + 2 * (self.lag_ms or 0), PATIENCE_MAX_MS)
+        return min(QUIET_MS + 2 * self.lag_ms, PATIENCE_MAX_MS)
 
     def may_reach(self, due_ms: float, others_ms: int, clock_ms: int) -> bool:
         """Return whether a look could bring `follow_ms` nearer to `due_ms` now. If not, its request can be saved."""
@@ -66,6 +66,13 @@ class Silence:
         if due_ms <= self._passed_ms:
             return due_ms <= clock_ms - STALL_MS
         return not self._waiting or self._waiting[0].clock_ms + self._patience_ms <= clock_ms
+
+    def note_record(self, time_ms: int) -> None:
+        """End the silence, and measure the lag of a record. By the next look, later records may have caught up."""
+        self.interrupt()
+        look = self._last_look
+        if look is not None and look.is_done and time_ms >= 0:  # so the record was written after that look
+            self.lag_ms = max(self.lag_ms, look.others_ms - max(look.own_ms, time_ms))
 
     def interrupt(self) -> None:
         """Begin the wait again, because a record has arrived, or producers may have been unable to write."""
@@ -84,7 +91,7 @@ class Silence:
             self.interrupt()
             return
         if self._others_before_write_ms is not None:
-            self.lag_ms = max(0, self._others_before_write_ms - look.own_ms)
+            self.lag_ms = max(self.lag_ms, self._others_before_write_ms - look.own_ms)
             self._others_before_write_ms = None
         latest_ms = self._waiting[-1].others_ms if self._waiting else self._passed_ms
         if look.others_ms > latest_ms:

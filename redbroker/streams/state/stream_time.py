@@ -124,7 +124,7 @@ class StreamTime:
         self._seen_clock_ms = 0  # the clock when `seen_ms` was up to date
         self.fastest_upstream_ms = -1  # the largest stream time of a task upstream
         self._pending_limit: Limit | None = None
-        self.silence = Silence(int(fields["lag"]) if "lag" in fields else None)
+        self.silence = Silence(int(fields.get("lag", 0)))
         self.causes = read_cause(fields.get("cause"))
         self._last_batch: tuple[Sequence[int], Sequence[ConsumerRecord]] = (), ()
 

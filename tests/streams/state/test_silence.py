@@ -39,7 +39,7 @@ def compute_promised_ms(looks: Sequence[Look]) -> int:
     """Return the latest time that the others had long enough ago, with nothing written or unread since."""
     now = looks[-1]
     lags_ms = [max(0, before.others_ms - after.own_ms) for before, after in pairwise(looks) if before.end != after.end]
-    patience_ms = min(4_000 + 2 * [0, *lags_ms][-1], HOUR_MS)
+    patience_ms = min(4_000 + 2 * max(lags_ms, default=0), HOUR_MS)
     promised_ms = -1
     for index, look in enumerate(looks):
         is_silent_since = all(later.is_done and later.end == now.end for later in looks[index:])

@@ -208,7 +208,7 @@ def _build_progress_fields(
     fields: list[Any] = ["time", time.now_ms, "seen", time.seen_ms]
     if cause := time.describe_cause(time.seen_ms):
         fields += "cause", f"{time.seen_ms} {cause}"
-    if time.silence.lag_ms is not None:
+    if time.silence.lag_ms:
         fields += "lag", time.silence.lag_ms
     if next_due_ms is not None:
         fields += "due", int(next_due_ms) if math.isfinite(next_due_ms) else -1  # -1: no due time

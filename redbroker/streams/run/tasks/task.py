@@ -325,7 +325,8 @@ class Task:
             self.time.note_arrival(self._clock.now_ms())
         if topic in self.timing_topics:
             self.arrival_count += 1
-            self.time.silence.interrupt()
+            first_ms = self.inputs.by_topic[topic].get_time_ms(records[0]) if records else -1
+            self.time.silence.note_record(first_ms)
         self.wake()
         return self._buffer.has_room(self.inputs.by_topic[topic])
 
@@ -385,7 +386,7 @@ class Task:
             context.clock_ms = self._clock.now_ms()
             # -infinity: an operator has work that must be done before the next record.
             while processed_count < max_count and self._pipeline.next_due_ms > -math.inf:
-                if not await context.references.judge(context.inputs.by_topic, context.clock_ms):
+                if not await context.references.judge(context.inputs.by_topic, context.clock_ms, context.time.seen_ms):
                     break
                 runs = self._take_runs(max_count - processed_count)
                 if not runs:

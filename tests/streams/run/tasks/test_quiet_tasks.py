@@ -151,6 +151,20 @@ async def test_history_that_is_loaded_key_by_key_with_pauses_loses_no_record(app
         assert await close_and_add_up(t) == 24
 
 
+async def test_history_that_is_loaded_as_a_file_for_each_key_and_day_splits_no_session(app: RedBroker) -> None:
+    count_final(app.stream("events", partitions=2), session("7h")).to("counts")
+    async with app.test() as t:
+        start_ms = t.clock.now_ms() - 240 * HOUR_MS
+        for day in range(2):
+            for key in BUSY, QUIET:
+                for hour in range(24 * day, 24 * (day + 1), 6):
+                    await t.send("events", 1, key=key, timestamp_ms=start_ms + hour * HOUR_MS)
+                await t.advance(10)
+        for key in BUSY, QUIET:
+            await t.send("events", 1, key=key)
+        assert await t.sent("counts") == [b"8", b"8"]
+
+
 async def test_a_partition_follows_only_as_far_as_its_results_need(app: RedBroker) -> None:
     sum_minutes(app)
     async with app.test() as t:
