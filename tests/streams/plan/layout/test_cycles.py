@@ -414,3 +414,22 @@ async def test_a_copy_keeps_its_windows_until_those_of_both_joined_tables_close(
         assert {window.start_ms: row async for window, row in app.query("joined").items()} == expected
     [copy] = valkey.command("KEYS", "*store:attach-copy")
     assert valkey.command("HLEN", copy) == 2
+
+
+@pytest.mark.virtual_time
+async def test_a_copy_keeps_an_open_window_for_a_grace_that_was_raised(valkey: Server) -> None:
+    async def run(grace: str, *seconds: int) -> list[bytes]:
+        app = RedBroker(valkey.url, application_id="shop")
+        windows = app.stream("a", partitions=1).group_by_key().windowed_by(tumbling("10s", grace=grace))
+        counts = windows.count(store="counts")
+        counts.to_stream().repartition().join(counts, attach, name="attach").to("out")
+        async with app:
+            for second in seconds:
+                await app.send("a", 0, key="k0", timestamp_ms=START_MS + second * 1_000)
+                await until_settled(app)
+        [copy] = valkey.command("KEYS", "*store:attach-copy")
+        return list(valkey.command("HKEYS", copy))
+
+    [first_window] = await run("0s", 0)
+    assert first_window in await run("50s", 30, 31)
+    assert first_window not in await run("50s", 70, 71)
