@@ -21,6 +21,7 @@ SAMPLE = (
     ("aircraft_sessions", "backlog-year-value-before"),
     ("movements_per_hour", "live-today-record-behind"),
     ("inner_join", "backlog-week-value-before"),
+    ("inner_join", "live-today-value-after"),
     ("left_join", "live-week-record-after"),
     ("seats_per_hour", "live-year-value-before"),
     ("global_join", "backlog-year-value-after"),
@@ -30,10 +31,6 @@ SAMPLE = (
     ("silent_airports", "backlog-week-value-before"),
 )
 """The runs that are not `long`."""
-KNOWN_FAULTS = {(name, "live-today-value-after") for name in ("inner_join", "left_join", "seats_per_hour")}
-MISSES_NEW_ROWS = pytest.mark.xfail(
-    strict=True, reason="a recent event that is written after its row misses the row if it happened before the loading"
-)
 
 
 def list_runs() -> list[Any]:
@@ -42,8 +39,6 @@ def list_runs() -> list[Any]:
         for feed_name, feed in FEEDS_BY_NAME.items():
             if feed.applies_to(program.topics):
                 marks = [] if (name, feed_name) in SAMPLE else [pytest.mark.long]
-                if (name, feed_name) in KNOWN_FAULTS:
-                    marks.append(MISSES_NEW_ROWS)
                 runs.append(pytest.param(name, feed_name, marks=marks))
     return runs
 

@@ -78,19 +78,22 @@ def judge_table(
 
 
 def _was_loaded_later(first_row_ms: int, events: TimeSpan, clock_ms: int, processed_ms: int) -> bool:
-    """Return whether the table begins long after the last event, or was written together with old events.
+    """Return whether the table begins long after the last event, or was written while old events were sent.
 
     A table that merely begins later than its events is not: these may be orders from before the first customer.
     """
     if first_row_ms - events.last_ms > HOUR_MS:
         return True
     if events.written_ms - events.first_ms > MINUTE_MS:
-        written_ms = events.written_ms
-    elif first_row_ms - processed_ms <= HOUR_MS:
+        # The events are written with a delay, so some from before the first row can still be written after it.
+        is_loaded_meanwhile = events.written_ms <= first_row_ms and 0 <= processed_ms < first_row_ms
+        return is_loaded_meanwhile or _are_written_together(first_row_ms, events.first_ms, events.written_ms)
+    if first_row_ms - processed_ms <= HOUR_MS:
         return False  # the app runs live: the table was empty so far, or compaction has removed its earlier rows
-    elif clock_ms - events.first_ms > HOUR_MS:
-        written_ms = clock_ms  # the events do not say when they were written, so it may have been just now
-    else:
-        return False
-    age_ms = written_ms - events.first_ms
-    return abs(first_row_ms - written_ms) < min(age_ms / NEARNESS, HOUR_MS)
+    # The events do not say when they were written, so it may have been just now.
+    return clock_ms - events.first_ms > HOUR_MS and _are_written_together(first_row_ms, events.first_ms, clock_ms)
+
+
+def _are_written_together(row_ms: int, event_ms: int, written_ms: int) -> bool:
+    """Return whether a row is near the time at which an event was written, compared with the age of that event."""
+    return abs(row_ms - written_ms) < min((written_ms - event_ms) / NEARNESS, HOUR_MS)

@@ -1,4 +1,4 @@
-"""Tells a partition that is quiet from one whose producer is behind. No I/O: see `run/tasks/quiet_tasks.py`.
+"""Distinguishes a quiet partition from one whose producer is behind. No I/O: see `run/tasks/quiet_tasks.py`.
 
     clock            0 s     1 s     2 s     3 s     4 s     5 s
     the others       12:00   12:05   12:10   12:15   12:20   12:25
