@@ -6,7 +6,7 @@
     may follow to                                    12:00   12:05
 
 The rule: a task may go to the time that the others had a while ago, if it has processed all its records, and none was
-written since. That while is `QUIET_MS`, plus twice the largest lag that it has had. So a producer that is behind, if
+written since. That while is `QUIET_MS`, plus twice the largest lag that was seen. So a producer that is behind, if
 only at times, sets the time of its partition. And the task stays `STALL_MS` behind the clock, in case it stalls.
 """
 
@@ -42,7 +42,7 @@ class Look(NamedTuple):
 class Silence:
     """Follows for how long nothing was written to the partition of one task, and what the others did meanwhile.
 
-    lag_ms      the most by which a write was behind the time that the others had before it
+    lag_ms      the most by which a write was behind the time that the others had before it, here or in another task
     follow_ms   the stream time up to which the task may release what it holds; -1 if it must not follow
     """
 

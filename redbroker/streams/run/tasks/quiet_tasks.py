@@ -73,6 +73,7 @@ class QuietTasks:
         others_ms_by_task: dict[Task, int] = {}
         for subtopology in self.subtopologies:
             own_tasks = [task for task in tasks if task.subtopology is subtopology]
+            _share_largest_lag(own_tasks)
             others_ms_by_task |= await self._load_others_ms(subtopology, own_tasks)
         # A time from a clock that is ahead would look like a lag of all other partitions.
         others_ms_by_task = {task: min(time_ms, clock_ms) for task, time_ms in others_ms_by_task.items()}
@@ -177,6 +178,13 @@ def _can_be_quiet(subtopology: Subtopology) -> bool:
     """Return whether a subtopology holds results until a stream time that only its own partition can give it."""
     has_own_topic = not all(source.internal for source in subtopology.sources)
     return has_own_topic and any(node.delay is not None and node.stores for node in subtopology.nodes)
+
+
+def _share_largest_lag(tasks: Sequence[Task]) -> None:
+    """Give all these tasks the largest lag of any: if one was behind, their topics are not written in time order."""
+    lag_ms = max((task.time.silence.lag_ms for task in tasks), default=0)
+    for task in tasks:
+        task.time.silence.lag_ms = lag_ms
 
 
 def _has_processed(task: Task, ends: Mapping[str, int]) -> bool:

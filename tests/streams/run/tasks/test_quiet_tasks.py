@@ -165,6 +165,19 @@ async def test_history_that_is_loaded_as_a_file_for_each_key_and_day_splits_no_s
         assert await t.sent("counts") == [b"8", b"8"]
 
 
+async def test_a_key_whose_file_came_first_loses_no_record_when_another_key_overtakes_it(app: RedBroker) -> None:
+    count_final(app.stream("events", partitions=2), session("7h")).to("counts")
+    async with app.test() as t:
+        start_ms = t.clock.now_ms() - 240 * HOUR_MS
+        for key, day in (QUIET, 0), (BUSY, 0), (BUSY, 1), (QUIET, 1):
+            for hour in range(24 * day, 24 * (day + 1), 6):
+                await t.send("events", 1, key=key, timestamp_ms=start_ms + hour * HOUR_MS)
+            await t.advance(10)
+        for key in BUSY, QUIET:
+            await t.send("events", 1, key=key)
+        assert await t.sent("counts") == [b"8", b"8"]
+
+
 async def test_a_partition_follows_only_as_far_as_its_results_need(app: RedBroker) -> None:
     sum_minutes(app)
     async with app.test() as t:
