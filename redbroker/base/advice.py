@@ -15,6 +15,7 @@ from dataclasses import KW_ONLY, dataclass
 from redbroker.base.folded_log import REMINDER_S, RateLimitedLog
 
 RESET_COST = "A reset deletes the state, which is rebuilt from the records that the topics still have."
+PAST_RESULTS = "Past results are corrected only by `redbroker streams reset`, which sends all results again."
 
 _reminders: dict[str, RateLimitedLog] = {}  # by the name of the logger
 
@@ -28,6 +29,7 @@ class Advice:
     fix          what the user can do; empty if nothing needs to be done
     needs_reset  whether the fix includes a reset of the app. The warning then says what that costs
     deletes      what else the fix deletes, if anything. The warning says so
+    leaves_past  whether results are wrong already, and stay so without a reset. The warning says so
     """
 
     logger: str
@@ -36,6 +38,7 @@ class Advice:
     fix: str = ""
     needs_reset: bool = False
     deletes: str = ""
+    leaves_past: bool = False
 
     def about(self, **facts: object) -> Finding:
         """Return one occurrence of the problem. `facts` has a value for each field."""
@@ -56,6 +59,8 @@ class Finding:
             sentences.append(f"Note that the fix deletes {advice.deletes}.")
         if advice.fix:
             sentences.append(f"Fix: {advice.fix}")
+        if advice.leaves_past:
+            sentences.append(PAST_RESULTS)
         if advice.needs_reset:
             sentences.append(RESET_COST)
         return " ".join(sentences).format_map(self.facts)

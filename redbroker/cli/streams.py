@@ -129,7 +129,11 @@ def reset(
     This deletes its stores, its internal topics and its offsets. Records that it has sent stay. Tables are read
     from their start, unless their topic is also a stream.
     """
-    from redbroker.operations.dead_letters.duplicates import count_skipping_dead_letters, reset_without_duplicates
+    from redbroker.operations.dead_letters.duplicates import (
+        count_skipping_dead_letters,
+        may_repeat_dead_letters,
+        reset_without_duplicates,
+    )
 
     position = Position.parse(to)
     settings = load_redis_settings(storage)
@@ -138,11 +142,8 @@ def reset(
         print_note(
             "app.table and app.global_table are read from their start; other state gets only the records from there"
         )
-    print_note(
-        "records that failed are read again: do not resend their old dead letters. Those that were resent count once,"
-        " unless their dead letter is deleted, was resent by name a second time, or is of another group, or unless a"
-        " failed part was resent with --value"
-    )
+    if run_over_redis(settings, lambda cluster: may_repeat_dead_letters(cluster, name, position)):
+        print_note("records that failed are read again, so do not resend their old dead letters after the reset")
     sentence = f"{_describe_deletion(settings, name)}, and continue at {to}"
     if dry_run or not yes:
         counts = run_over_redis(settings, lambda cluster: count_skipping_dead_letters(cluster, name, position))

@@ -119,15 +119,18 @@ def _describe_operations(part: SubtopologyDescription) -> list[str]:
 def _format_delay(min_ms: int, max_ms: int) -> str:
     if max_ms == 0:  # timers, and rows that expire
         return "until they are due"
-    if min_ms == max_ms:
+    if _format_span(min_ms) == _format_span(max_ms):
         return f"for {_format_span(max_ms)}"
-    if min_ms == 0:
+    if min_ms <= 1:
         return f"for up to {_format_span(max_ms)}"
     return f"for {_format_span(min_ms)} to {_format_span(max_ms)}"
 
 
 def _format_span(span_ms: int) -> str:
-    """Format a duration without rounding, such as `1h 10m`."""
+    """Format a duration such as `1h 10m`."""
+    # Each inclusive limit on the way adds 1 ms to a delay, which would only confuse the reader.
+    if span_ms > 1_000 and span_ms % 1_000 < 10:
+        span_ms -= span_ms % 1_000
     parts = []
     for unit, unit_ms in UNITS_MS.items():
         count, span_ms = divmod(span_ms, unit_ms)

@@ -118,6 +118,8 @@ def _build_task_row(task: TaskRow) -> dict[str, object]:
     """Return the table row of a task. `waiting_in` lists its input topics that have a lag."""
     lagging_inputs = [f"{source['topic']} {source['lag']:,}" for source in task["inputs"] if source["lag"]]
     row = select_columns(task, ("subtopology", "partition", "owner", "lag", "stream_time"))
+    if task["stream_time_ms"] == 0:  # it has read only reference data, which moves no time
+        row["stream_time"] = None
     row["state"] = format_size(task["bytes"])
     row["late"] = task["late"]
     row["waiting_in"] = ", ".join(lagging_inputs) or None

@@ -257,3 +257,27 @@ def test_a_reset_names_the_compacted_topics_that_streams_look_up(storage: Server
     notes = command("streams", "reset", "shop", "--dry-run").err
     assert re.findall(r"looks up rows of (\w+)", notes) == ["rates", "users"]
     assert "compacted" not in command("streams", "reset", "shop", "--to", "end", "--dry-run").err
+
+
+def test_a_reset_mentions_dead_letters_only_if_it_reads_their_records_again(storage: Server) -> None:
+    sum_orders(storage, [1])
+    assert "dead letters" not in command("streams", "reset", "shop", "--dry-run").err
+    sum_orders(storage, [10], failing={10})
+    assert "do not resend their old dead letters" in command("streams", "reset", "shop", "--dry-run").err
+    assert "dead letters" not in command("streams", "reset", "shop", "--dry-run", "--to", "end").err
+
+
+def test_a_task_with_only_reference_data_shows_no_stream_time(storage: Server) -> None:
+    async def load_rows() -> None:
+        app = RedBroker(storage.unix_url, application_id="shop")
+        orders = app.stream("orders", partitions=1, timestamp=lambda order: order["ms"])
+        users = app.table("users", partitions=1)
+        orders.join(users, lambda order, user: user).to("buyers")
+        users.group_by(lambda name: name).count(store="names")
+        async with app:
+            await app.send("users", "Ann", key="u1")
+            await until_settled(app)
+
+    asyncio.run(load_rows())
+    assert 0 in [task["stream_time_ms"] for task in as_json("streams", "describe", "shop")["tasks"]]
+    assert "1970" not in command("streams", "describe", "shop").out

@@ -21,7 +21,7 @@ def test_each_kind_of_delay_is_shown() -> None:
     orders.to_table(store="recent", ttl="1h")
     assert list_notes(app) == [
         "daily holds results back for 1m 30s to 1d 1m 30s",
-        "paid holds results back for up to 1m 1ms",
+        "paid holds results back for up to 1m",
         "recent holds results back until they are due",
     ]
 

@@ -37,6 +37,8 @@ SKIPPED_MAX = 10_000
 """So many records can be skipped. Their positions are stored with the description of the application."""
 SEARCHED_MAX = 1_000_000
 """Among so many records of a topic, copies are searched."""
+EXAMINED_MAX = 10_000
+"""Among so many dead letters, those of an application are searched before a note about them."""
 
 
 class Original(NamedTuple):
@@ -96,6 +98,20 @@ async def count_skipping_dead_letters(cluster: OverRedis, name: str, to: Positio
         if _is_read_again(dead_letter, name, starts) and not is_part:
             counts[topic_name] += 1
     return counts
+
+
+async def may_repeat_dead_letters(cluster: OverRedis, name: str, to: Position) -> bool:
+    """Return whether a reset makes an app read records that have dead letters; True beyond `EXAMINED_MAX`."""
+    application = await load_application(cluster.engine, name)
+    starts = await resolve_starts(cluster, application, to)
+    examined_count = 0
+    for topic in await find_dead_letter_topics(cluster):
+        span = await resolve_span(cluster, topic, positions=())
+        async for dead_letter in read_dead_letters(cluster, topic, span):
+            examined_count += 1
+            if examined_count > EXAMINED_MAX or _is_read_again(dead_letter, name, starts):
+                return True
+    return False
 
 
 def _is_read_again(dead_letter: DeadLetter, name: str, starts: Mapping[str, list[int]]) -> bool:

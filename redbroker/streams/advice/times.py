@@ -12,9 +12,10 @@ LIKELY_SECONDS = range(10**9, 10**10)
 
 LATE_RECORDS = Advice(
     "redbroker.streams.counts",
-    "{records} came too late for {operation} in partition {partition}. The first has the time {time}, and the"
-    " stream time was moved to {stream_time} by {cause}.",
+    "A {noun} came too late for {operation} in partition {partition}. It has the time {time}, and the stream time was"
+    " moved to {stream_time} by {cause}. There can be more: `redbroker streams describe {application}` has the total.",
     fix="{fix}.",
+    leaves_past=True,
 )
 BESIDE_CLOSED_SESSION = Advice(
     "redbroker.streams.counts",
@@ -22,6 +23,7 @@ BESIDE_CLOSED_SESSION = Advice(
     " but a session within its gap may have closed. That one stays as it is, so there can be two sessions in"
     " place of one. The stream time was moved to {stream_time} by {cause}.",
     fix="{fix}.",
+    leaves_past=True,
 )
 ROW_NOT_KEPT = Advice(
     "redbroker.streams.counts",
@@ -29,6 +31,7 @@ ROW_NOT_KEPT = Advice(
     " was not kept. Such records are joined with what the table has, and counted as late.",
     fix="keep earlier rows for longer, with app.table(…, history=…) and without ttl=. To add history=, reset the app.",
     needs_reset=True,
+    leaves_past=True,
 )
 UNTIMED_DELETION = Advice(
     "redbroker.streams.counts",

@@ -24,6 +24,7 @@ EMPTY_TABLE = Advice(
     "redbroker.streams.counts",
     "{count} records found no row in {join} and were dropped, because its table is empty: {topics} has no records.",
     fix="check the name of the topic, and load the table before you send the records.",
+    leaves_past=True,
 )
 ROWS_ARE_LATER = Advice(
     "redbroker.streams.counts",
@@ -32,12 +33,14 @@ ROWS_ARE_LATER = Advice(
     fix="send each row with the time from which it is valid. If the current rows are valid for all records, read the"
     " table with app.global_table(…) instead, and reset the application.",
     needs_reset=True,
+    leaves_past=True,
 )
 KEYS_ENCODED_DIFFERENTLY = Advice(
     "redbroker.streams.counts",
     "{count} records found no row in {join}, because their keys are {form}, and those of its table are {row_form}.",
     fix="give the records keys in the table's form, with select_key(…) before the join, and reset the app.",
     needs_reset=True,
+    leaves_past=True,
 )
 KEYS_UNRELATED = Advice(
     "redbroker.streams.counts",
@@ -45,6 +48,7 @@ KEYS_UNRELATED = Advice(
     fix="give the records the keys of their rows, with select_key(…) before the join, and reset the app. If it is"
     ' right that they have no row, use how="left" and filter the results.',
     needs_reset=True,
+    leaves_past=True,
 )
 
 

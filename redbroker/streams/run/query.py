@@ -25,7 +25,7 @@ from redbroker.streams.plan.windows import make_window_end_function
 from redbroker.streams.state.description import PRIVATE, Application, read_application
 from redbroker.streams.state.stores.key_window import decode_windows
 from redbroker.streams.state.stores.store import TIME
-from redbroker.streams.state.values.query_types import QueryTypes, make_reader_key_serde
+from redbroker.streams.state.values.query_types import WINDOWS_OF, QueryTypes, make_reader_key_serde
 from redbroker.streams.state.values.serdes import BYTES, NO_RESULT, Serde
 from redbroker.streams.state.values.windowed_key import WindowedKey, get_partitioning_bytes, make_windowed_serde
 from redbroker.wire.partitioner import choose_partition
@@ -314,8 +314,14 @@ class Query:
             print(window.start_ms, count)
         """
         location = await self._locate()
+        if location.key_encoding.startswith(WINDOWS_OF) and not location.has_windows:
+            # Only a scan of the whole table would find the rows of one key.
+            raise TypeError(
+                f"The store {self._store!r} is a table with one row per window, and cannot be searched by key. Fix: use"
+                " get(WindowedKey(key, start_ms, end_ms)) for one window, or items() for all."
+            )
         if not location.has_windows:
-            raise TypeError(f"The store {self._store!r} has no windows. Fix: use get().")
+            raise TypeError(f"The store {self._store!r} has no windows. Fix: use get(), or items() to see its keys.")
         return await self._read_windows(location, key, first_ms, last_ms)
 
     async def items(self) -> AsyncIterator[tuple[Any, Any]]:

@@ -57,6 +57,7 @@ async def test_an_empty_table_is_named(caplog: pytest.LogCaptureFixture) -> None
     assert await run(declare(), {}, 30) == 0
     [warning] = take_warnings(caplog)
     assert "30 records found no row in city and were dropped, because its table is empty: customers" in warning
+    assert "only by `redbroker streams reset`, which sends all results again" in warning
     assert await run(declare(), {"1": None}, 30) == 30
     assert not take_warnings(caplog)
 

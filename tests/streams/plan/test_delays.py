@@ -214,7 +214,7 @@ async def test_a_record_with_both_results_is_counted(app: RedBroker, caplog: pyt
         assert "too late" not in caplog.text
         await send_together(t, "payments", [("a", 3, 110)])
         assert await t.sent("out") == [b"[1,null]", b"[1,3]"]
-    assert "1 record came too late for join-1" in caplog.text
+    assert "A record came too late for join-1" in caplog.text
 
 
 def keep_records(stream: Any) -> Any:

@@ -158,3 +158,19 @@ async def test_blocking_queries_start_a_reader_that_does_not_run(valkey: Server)
     first_item = await asyncio.to_thread(next, items)
     async with reader:  # the reader moves to this event loop in the middle of the iteration
         assert dict([first_item, *await asyncio.to_thread(list, items)]) == expected
+
+
+async def test_a_table_of_final_windows_says_how_to_read_it() -> None:
+    app = RedBroker(application_id="shop")
+    visits = app.stream("visits", partitions=1, timestamp=lambda ms: ms)
+    visits.group_by_key().windowed_by(tumbling("1s")).final().count(store="open").to_table(store="closed")
+    async with app.test() as t:
+        for ms in (1_000, 1_500, 3_000):
+            await t.send("visits", ms, key="u1")
+        query = app.query("closed")
+        with pytest.raises(TypeError, match=r"Fix: use get\(WindowedKey\(key, start_ms, end_ms\)\) .* or items"):
+            await query.windows("u1")
+        window = WindowedKey("u1", 1_000, 2_000)
+        assert await query.get(window) == 2
+        assert [item async for item in query.items()] == [(window, 2)]
+        assert await app.query("open").windows("u1") == {WindowedKey("u1", 3_000, 4_000): 1}

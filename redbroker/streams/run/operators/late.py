@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.base.units import format_count
 from redbroker.streams.advice.times import BESIDE_CLOSED_SESSION, LATE_RECORDS
 from redbroker.streams.run.operators.sink import Sink
 from redbroker.streams.state.records import Records
@@ -26,11 +26,13 @@ def count_late(
     *,
     noun: str = "record",
     argument: str = "grace=",
+    find_end_ms: Callable[[int], int] | None = None,
 ) -> None:
     """Count the records for which `is_late` is true, and log a warning about the first of them.
 
     The warning also names what has moved the stream time so far that this record is late. `noun` says what the
-    records are, and `argument` is the one that allows them more time.
+    records are, and `argument` is the one that allows them more time. That counts from the time of a record, or
+    from what `find_end_ms` returns for it.
     """
     if not any(is_late):
         return
@@ -39,16 +41,26 @@ def count_late(
     now_ms = records.now_ms[first_index]
     task.counts.add(operation, "late", late_count)
     cause, fix = _explain(task, now_ms, argument)
+    time_ms = records.times_ms[first_index]
+    end_ms = time_ms if find_end_ms is None else find_end_ms(time_ms)
+    enough = _format_longer_than(now_ms - end_ms)
     finding = LATE_RECORDS.about(
-        records=format_count(late_count, noun),
+        noun=noun,
+        application=task.application_id,
         operation=operation,
         partition=task.partition,
-        time=format_time(records.times_ms[first_index]),
+        time=format_time(time_ms),
         stream_time=format_time(now_ms),
         cause=cause,
-        fix=fix,
+        fix=f'{fix} ("{enough}" would have been enough for this {noun})',
     )
     task.counts.warn(("late", operation), finding)
+
+
+def _format_longer_than(span_ms: int) -> str:
+    """Return the next longer duration in whole seconds, or in minutes if it is long, as an argument takes it."""
+    seconds = max(0, span_ms) // 1_000 + 1
+    return f"{seconds}s" if seconds < 600 else f"{math.ceil(seconds / 60)}m"
 
 
 def _explain(task: TaskContext, now_ms: int, argument: str = "grace=") -> tuple[str, str]:
@@ -80,9 +92,11 @@ class LateRecords:
                 value = aggregation.value.adapt_for_other_apps()
             self._sink = Sink(task, aggregation.late_topic, key, value)
 
-    async def report(self, records: Records, is_late: Sequence[bool]) -> None:
+    async def report(
+        self, records: Records, is_late: Sequence[bool], find_end_ms: Callable[[int], int] | None = None
+    ) -> None:
         """Count the records for which `is_late` is true, and send them unchanged to the late topic, if any."""
-        count_late(self._task, self._operation, records, is_late)
+        count_late(self._task, self._operation, records, is_late, find_end_ms=find_end_ms)
         if self._sink is not None:
             await self._sink.process(records.select_where(is_late))
 

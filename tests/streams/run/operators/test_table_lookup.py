@@ -145,7 +145,7 @@ async def test_a_change_that_joined_records_have_missed_is_counted(
     await driver.send("users", [("c", "Joe", 11)])  # out of order, but no record has missed it
     await driver.send("users", [("a", "Bob", 5)])
     assert driver._tasks["users"].counts.total["named", "late"] == 1
-    assert "1 table change came too late for named" in caplog.text
+    assert "A table change came too late for named" in caplog.text
     assert "grace= of the join" in caplog.text
     assert "history=" not in caplog.text
 

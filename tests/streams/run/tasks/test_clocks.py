@@ -161,7 +161,7 @@ async def test_a_record_whose_partners_are_forgotten_is_late(app: RedBroker, cap
             await t.send(topic, 1, key=key, timestamp_ms=MS + int(minute * MINUTE))
         assert (await t.sent("paid"), app.health()["streams"]["operations"]["paid"]["late"]) == ([b"1", b"1"], 2)
     [line] = caplog.messages
-    assert "1 record came too late for paid" in line and "by orders:0:2." in line
+    assert "A record came too late for paid" in line and "by orders:0:2." in line
 
 
 @pytest.mark.virtual_time
