@@ -43,7 +43,7 @@ def test_a_stopped_application_has_its_graph_and_its_numbers(site: Site, valkey:
         "named table lookup after orders and customers",
         "rates source",
         "rates table after rates",
-        "priced global join after named and rates",
+        "priced global join 7 unmatched after named and rates",
         "select_key-1 after priced",
         "shop-by-city internal after select_key-1",
         "per-minute count 5 late after shop-by-city",
@@ -111,7 +111,7 @@ def test_what_an_earlier_version_has_dropped_is_not_known(site: Site, valkey: Se
         valkey.command("HINCRBY", key, "epoch", 1)  # as when it takes a task
     stored = valkey.command("HGET", "rb:{meta}:streams", "shop")
     valkey.command("HSET", "rb:{meta}:streams", "shop", stored.replace(b',"table":"rates"', b""))
-    assert "priced global join table not known after named" in graph(site)
+    assert "priced global join table not known 5 unmatched after named" in graph(site)
     assert "late records not known" in site.text(PAGE)
     assert not [row for row in graph(site) if "3 late" in row]
     assert "shop stopped 0 5 0 not known" in site.text("/streams")

@@ -83,7 +83,11 @@ async def test_a_backlog_is_not_late_beside_an_internal_topic(valkey: Server) ->
     known = app.stream("sales").join(app.stream("other").repartition().to_table(), add, how="left")
     count_minutes(known).to("totals")
     async with app:
-        await until_settled(app)
+
+        async def has_all_minutes() -> bool:
+            return len(await values(app, "totals")) == 5
+
+        await until(has_all_minutes)  # the last one closes when its partition follows that of the row
         assert await values(app, "totals") == [60] * 5
         assert count_late(app) == 0
 
