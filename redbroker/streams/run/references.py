@@ -56,6 +56,7 @@ class JudgedTable:
             if tuple(event_topics) == reference.event_topics:  # otherwise the app joins it with other events now
                 self.verdict = verdict and Verdict(*verdict)
                 self.dated_ms = dated_ms
+        self.accepted_dated_ms = self.dated_ms  # without the current batch
 
     def encode(self) -> bytes:
         """Return what the task's hash stores of it."""
@@ -76,8 +77,14 @@ class JudgedTable:
         return self.verdict is not None and self.verdict.is_loaded_later and event_ms < self.verdict.loaded_ms
 
     def has_event_time(self, row_ms: int) -> bool:
-        """Return whether a row's timestamp is on the clock of the events."""
-        return self.moves_time or (row_ms <= self.dated_ms and not self.is_loaded_later)
+        """Return whether a row's timestamp is on the clock of the events, also if it is that of a merged topic."""
+        if self.verdict is None:
+            return not self.reference.events_have_timestamp or self.has_reached(row_ms)
+        return row_ms < self.verdict.dated_until_ms or self.has_reached(row_ms)
+
+    def has_reached(self, time_ms: int) -> bool:
+        """Return whether rows with event times can have come up to this time."""
+        return self.moves_time or (time_ms <= self.dated_ms and not self.is_loaded_later)
 
     def note_rows(self, times_ms: Sequence[int], clock_ms: int) -> None:
         """Update `dated_ms` with rows that do not move the stream time."""
@@ -182,10 +189,17 @@ class References:
         return process_at_stream_time if tables else process
 
     def accept(self) -> None:
-        """Do nothing. A verdict does not depend on whether a batch succeeds."""
+        """Keep the times of the rows of a successful batch."""
+        for table in self.by_topic.values():
+            table.accepted_dated_ms = table.dated_ms
 
-    roll_back = accept
-    saved = accept
+    def roll_back(self) -> None:
+        """Forget the times of the rows of a failed batch. Verdicts stay, because they do not depend on it."""
+        for table in self.by_topic.values():
+            table.dated_ms = table.accepted_dated_ms
+
+    def saved(self) -> None:
+        """Do nothing: `save` has noted what is stored."""
 
     def save(self, changes: Changes) -> None:
         """Add the tables that have changed to a commit."""
@@ -214,7 +228,13 @@ class ReferenceView(View):
         await self._view.load(keys)
 
     def get(self, key: Any) -> TimedValue | None:
-        row = self._view.get(key)
+        return self._hide_time(self._view.get(key))
+
+    async def look_up_with_times(self, records: Records) -> list[TimedValue | None]:
+        """Return the rows as the wrapped view has them for each record. `get` knows only the end of a batch."""
+        return list(map(self._hide_time, await self._view.look_up_with_times(records)))
+
+    def _hide_time(self, row: TimedValue | None) -> TimedValue | None:
         return row if row is None or self._keeps_time(row.time_ms) else TimedValue(row.value, 0)
 
     def get_source_bytes(self, key: Any) -> bytes | None:

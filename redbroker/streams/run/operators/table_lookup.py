@@ -147,10 +147,8 @@ class TableLookup(Operator):
             return
         records = records.select_where([row is None for row in rows])
         if self._reads_only_references:  # only a row with an event time can have been deleted too early
-            has_event_time = [table.has_event_time for table in self._tables]
-            records = records.select_where(
-                [any(has(time_ms) for has in has_event_time) for time_ms in records.times_ms]
-            )
+            is_reached = [any(table.has_reached(time_ms) for table in self._tables) for time_ms in records.times_ms]
+            records = records.select_where(is_reached)
         missed.check_closed(records)
         for horizon in self._horizons:  # the table keeps deleted rows for all others
             records = records.select_where(list(map(horizon.is_overdue, records.times_ms, records.now_ms)))
