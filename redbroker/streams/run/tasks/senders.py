@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 
 STUCK_S = 15.0
 """After so long, the log names a task for which others wait."""
+WAIT_GAP_S = 5.0
+"""A task that waits for another one looks at it more often than this."""
 
 
 @dataclass
@@ -118,6 +120,7 @@ class CatchUpTracker:
         self._target_commit: int | None = 0  # the commit that has reached `_target_ends`; None if none has yet
         self._offsets: Sequence[float] = ()
         self._stuck_since_s: float | None = None  # since when it is the slowest one, and has processed nothing
+        self._last_slowest_s = -math.inf
 
     def observe(
         self, now_s: float, offsets: Sequence[float], ends: Sequence[float], commit: int, delivered: float
@@ -149,10 +152,12 @@ class CatchUpTracker:
     def is_stuck(self, now_s: float) -> bool:
         """Return whether the task has processed nothing for `STUCK_S` since this was first called. True only once.
 
-        Call it while the task is the slowest one.
+        Call it while the task is the slowest one. After a gap between the calls, the time begins again: the task had
+        nothing to do meanwhile, or none waited for it.
         """
-        if self._stuck_since_s is None:
+        if self._stuck_since_s is None or now_s - self._last_slowest_s > WAIT_GAP_S:
             self._stuck_since_s = now_s
+        self._last_slowest_s = now_s
         if now_s - self._stuck_since_s < STUCK_S:
             return False
         self._stuck_since_s = math.inf  # not stuck again until `observe` sees progress

@@ -48,9 +48,17 @@ def test_a_busy_task_has_caught_up_with_what_was_there_before() -> None:
 def test_a_stuck_task_is_named_once() -> None:
     task = CatchUpTracker()
     task.observe(0, [5], [9], commit=1, delivered=0)
-    assert [task.is_stuck(now_s) for now_s in (0, 1, STUCK_S, 2 * STUCK_S)] == [False, False, True, False]
+    assert [now_s for now_s in range(50) if task.is_stuck(now_s)] == [STUCK_S]
     task.observe(50, [6], [9], commit=2, delivered=0)
-    assert [task.is_stuck(now_s) for now_s in (50, 50 + STUCK_S)] == [False, True]
+    assert [now_s for now_s in range(50, 100) if task.is_stuck(now_s)] == [50 + STUCK_S]
+
+
+def test_a_task_that_gets_records_after_a_pause_is_not_stuck() -> None:
+    task = CatchUpTracker()
+    task.observe(0, [5], [5], commit=1, delivered=0)
+    assert not task.is_stuck(0)
+    task.observe(60, [5], [9], commit=1, delivered=1)
+    assert not task.is_stuck(60)
 
 
 async def test_a_task_is_behind_until_its_results_are_sent() -> None:
