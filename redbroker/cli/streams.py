@@ -186,8 +186,8 @@ def _warn_of_compaction(settings: Settings, name: str) -> None:
 
     for topic in run_over_redis(settings, load_topics):
         print_note(
-            f"a stream looks up rows of {topic}, which is compacted: records that are read again can miss the row of"
-            " their time, and are not counted. Only rows within its min.compaction.lag.ms are sure to be kept"
+            f"a stream looks up rows of {topic}, which is compacted: records that are read again can get a newer"
+            " row than the first time, or none. Only rows within its min.compaction.lag.ms are sure to be kept"
         )
 
 
