@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import shlex
 import sys
 import time
 from collections import Counter
@@ -56,7 +57,7 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
 
-app = typer.Typer(no_args_is_help=True, help="Show dead letters, and resend or dismiss them.")
+app = typer.Typer(no_args_is_help=True, help="Show dead letters, and retry, resend or dismiss them.")
 
 VALUE_BYTES_MAX = 32 << 20
 """The size of a producer's buffer."""
@@ -241,50 +242,120 @@ def _read_value(file: Path) -> bytes:
     return re.sub(rb"\r?\n\Z", b"", to_utf8(content))
 
 
+Positions = Annotated[
+    list[str] | None,
+    typer.Argument(metavar="PARTITION:OFFSET", help="The dead letters to send, also dismissed or resent ones."),
+]
+AllOption = Annotated[bool, typer.Option("--all", "-a", help="All dead letters that were neither sent nor dismissed.")]
+ValueOption = Annotated[
+    Path | None,
+    typer.Option(
+        "--value",
+        metavar="FILE",
+        exists=True,
+        dir_okay=False,
+        allow_dash=True,
+        help="Send one dead letter with the corrected value in this file; - is standard input.",
+    ),
+]
+
+
 @app.command()
-def resend(
+def retry(
     name: Name,
-    positions: Annotated[
-        list[str] | None,
-        typer.Argument(metavar="PARTITION:OFFSET", help="The dead letters to send, also dismissed or resent ones."),
-    ] = None,
-    resend_all: Annotated[
-        bool, typer.Option("--all", "-a", help="All dead letters that were neither sent nor dismissed.")
-    ] = False,
-    only_failed_group: Annotated[
-        bool,
-        typer.Option("--only-failed-group", help="Send each one only to the group that failed on it."),
-    ] = False,
-    value: Annotated[
-        Path | None,
-        typer.Option(
-            "--value",
-            metavar="FILE",
-            exists=True,
-            dir_okay=False,
-            allow_dash=True,
-            help="Send one dead letter with the corrected value in this file; - is standard input.",
-        ),
-    ] = None,
+    positions: Positions = None,
+    send_all: AllOption = False,
+    value: ValueOption = None,
     force: ForceOption = False,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
     yes: YesOption = False,
     dry_run: DryRunOption = False,
 ) -> None:
-    """Send dead letters to the topics they came from; their attempts start at 1 again.
+    """Send dead letters back to only the group that failed on them; their attempts start at 1 again.
 
-    The headers of a dead letter name its topic. The question and --dry-run show these topics.
-    The records get a new timestamp, and their key selects the partition.
-    With --only-failed-group, a record goes to a retry topic of its group, and no other group sees it.
+    A record goes to a retry topic of its group, a job to its queue, and the failed part of a record
+    to its stream application. No other group sees it. The question and --dry-run show these topics.
+    A dead letter that cannot reach its group alone stays open, and the exit code is 1.
+    The output then has the `redbroker dlq resend` that sends it to all groups.
     If the record was sent to that group again before, this needs --force.
-    Without --only-failed-group, every group that reads the topic receives it: once, also if several failed on it.
     The dead-letter topic keeps them, marked as resent.
     Ctrl-C stops after the dead letters that are being sent. If the process is killed,
     the next --all may send up to 100 dead letters twice.
     """
+    _send_back(
+        name,
+        positions,
+        send_all=send_all,
+        only_failed_group=True,
+        is_retry=True,
+        value=value,
+        force=force,
+        storage=storage,
+        output=output,
+        yes=yes,
+        dry_run=dry_run,
+    )
+
+
+@app.command()
+def resend(
+    name: Name,
+    positions: Positions = None,
+    send_all: AllOption = False,
+    only_failed_group: Annotated[
+        bool,
+        typer.Option("--only-failed-group", help="Send each one only to the group that failed on it."),
+    ] = False,
+    value: ValueOption = None,
+    force: ForceOption = False,
+    storage: StorageOption = None,
+    output: FormatOption = Format.TEXT,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Send dead letters to the topics they came from, for all groups; their attempts start at 1 again.
+
+    The headers of a dead letter name its topic. The question and --dry-run show these topics.
+    The records get a new timestamp, and their key selects the partition.
+    Every group that reads the topic receives a record: once, also if several failed on it.
+    To reach only the group that failed, use `redbroker dlq retry`, or --only-failed-group.
+    The dead-letter topic keeps them, marked as resent.
+    Ctrl-C stops after the dead letters that are being sent. If the process is killed,
+    the next --all may send up to 100 dead letters twice.
+    """
+    _send_back(
+        name,
+        positions,
+        send_all=send_all,
+        only_failed_group=only_failed_group,
+        is_retry=False,
+        value=value,
+        force=force,
+        storage=storage,
+        output=output,
+        yes=yes,
+        dry_run=dry_run,
+    )
+
+
+def _send_back(
+    name: str,
+    positions: list[str] | None,
+    *,
+    send_all: bool,
+    only_failed_group: bool,
+    is_retry: bool,
+    value: Path | None,
+    force: bool,
+    storage: str | None,
+    output: Format,
+    yes: bool,
+    dry_run: bool,
+) -> None:
+    """Check the arguments of `retry` or `resend`, say what is known about the dead letters, ask, and send them."""
     chosen_positions = {parse_position(position) for position in positions or ()}
-    if resend_all == bool(chosen_positions):  # both are given, or neither
+    if send_all == bool(chosen_positions):  # both are given, or neither
         raise UsageError("name dead letters as PARTITION:OFFSET, or choose all with --all")
     if value is not None and len(chosen_positions) != 1:
         raise UsageError("--value corrects one dead letter: name it as PARTITION:OFFSET")
@@ -302,7 +373,12 @@ def resend(
         again=bool(chosen_positions),
         corrected=corrected,
         only_failed_group=only_failed_group,
+        sends_parts=is_retry,
     )
+
+    def propose_resend(left_positions: list[tuple[int, int]]) -> None:
+        if is_retry and left_positions:
+            print_note(escape_controls(_describe_resend_to_all(name, left_positions, value)))
 
     async def check_selected(cluster: Cluster) -> Findings:
         topic = await find_topic(cluster, name)
@@ -312,7 +388,15 @@ def resend(
         return await check_resend(cluster, topic, selection, may_read=cluster.is_readable)
 
     report_findings(run_with_cluster(settings, check_selected), allows_repeats=force or not only_failed_group)
-    confirm_and_resend(settings, name, selection, output=output, yes=yes, dry_run=dry_run)
+    confirm_and_resend(settings, name, selection, output=output, yes=yes, dry_run=dry_run, on_no_route=propose_resend)
+
+
+def _describe_resend_to_all(name: str, positions: list[tuple[int, int]], value: Path | None) -> str:
+    """Return a sentence with the command that sends these dead letters to their topics."""
+    words = ["redbroker", "dlq", "resend", name, *(f"{partition}:{offset}" for partition, offset in sorted(positions))]
+    if value is not None:
+        words += ["--value", str(value)]
+    return f"To send to all groups, also to those that have handled a record already, run `{shlex.join(words)}`."
 
 
 def confirm_and_resend(
@@ -324,11 +408,13 @@ def confirm_and_resend(
     yes: bool,
     dry_run: bool,
     refusal: Callable[[str], str] = lambda target: "",
+    on_no_route: Callable[[list[tuple[int, int]]], None] = lambda positions: None,
 ) -> None:
     """Ask whether to resend dead letters of the topic `name`, send them, and print the outcome.
 
     The question names their targets, and nothing is sent to another topic, also if dead letters arrive meanwhile.
     `refusal` returns why nothing may be sent to a topic, or an empty string.
+    `on_no_route` gets the positions of dead letters that can reach their group only through their topic.
     """
     from redbroker.operations.dead_letters.letters import count_dead_letters
     from redbroker.operations.dead_letters.resending import resend
@@ -356,6 +442,7 @@ def confirm_and_resend(
     details = {"topic": name, "records": record_count, "targets": accepted, "refused_targets": refused}
     for reason, number in preview.skipped.items():
         print_note(escape_controls(f"{format_count(number, 'record')} will not be sent: {reason}"))
+    on_no_route(preview.for_all_groups)
     for note in sorted(preview.notes):
         print_note(escape_controls(note))
     if not confirm(sentence, yes=yes, dry_run=dry_run, output=output, details=details):
@@ -374,7 +461,10 @@ def confirm_and_resend(
     outcome = run(resend_selected())
     for note in sorted(outcome.notes - preview.notes):
         print_note(escape_controls(note))
-    _report_outcome(name, outcome, output)
+    try:
+        _report_outcome(name, outcome, output)
+    finally:  # after the reasons, which end with an exit
+        on_no_route(outcome.for_all_groups)
 
 
 def _describe_resend(topic_name: str, record_count: int, preview: ResendPreview, refused: Counter[str]) -> str:

@@ -1,4 +1,4 @@
-"""Sends dead letters to the topics that they came from, for `redbroker dlq resend` and the console.
+"""Sends dead letters to the topics that they came from, for `redbroker dlq retry`, `dlq resend` and the console.
 
 A dead letter is sent with its own key, value and headers, without the headers of its failure. Unless it is corrected,
 one more header names its original: see `base/resent_header.py`.
@@ -55,6 +55,8 @@ CHUNK_SIZE = 100
 """Dead letters per chunk. As many may be sent twice if the process is killed."""
 MARKED_AT_ONCE = 1_000
 """The most dead letters that a worker marks in one request."""
+PROPOSED_MAX = 100
+"""The most dead letters that a proposed command names."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,13 @@ class Selection:
     """A value that replaces theirs."""
     only_failed_group: bool = False
     """Send each one only to the group that has failed on it, and not to its topic."""
+    sends_parts: bool = False
+    """With `only_failed_group`, send a failed part to its internal topic, which only its stream application reads."""
+
+    def needs_route(self, dead_letter: DeadLetter) -> bool:
+        """Return whether a dead letter goes through a topic of its group, and not to its own target."""
+        is_sent_as_part = dead_letter.target != dead_letter.history.topic and self.corrected is None
+        return self.only_failed_group and not (self.sends_parts and is_sent_as_part)
 
     def includes(self, dead_letter: DeadLetter) -> bool:
         """Return whether a dead letter has one of the positions, and the cause. It may have been sent before."""
@@ -97,6 +106,8 @@ class ResendOutcome:
     """The number of further dead letters that are marked as resent, because a record that was sent repairs them."""
     notes: set[str] = field(default_factory=set)
     """Sentences that the user must see, for example that records wait for a service."""
+    for_all_groups: list[Position] = field(default_factory=list)
+    """The first skipped dead letters that can reach their group only through their topic."""
 
 
 class _Copy(NamedTuple):
@@ -244,12 +255,14 @@ class _ResendRun:
         part = _extract_failed_part(dead_letter) if selection.corrected is None else dead_letter
         copy = _Copy(part._replace(record=_build_copy(part, selection.corrected)), siblings=[], route=None)
         reason = find_obstacle(dead_letter, selection)
-        if not reason and selection.only_failed_group:
+        if not reason and selection.needs_route(dead_letter):
             route = await self._routes.find(dead_letter.history.group, dead_letter.source)
             reason = explain_no_route(route, dead_letter)
+            if reason:
+                add_for_all_groups(self._outcome.for_all_groups, dead_letter)
             if route.topic != route.source:  # only its queue reads the topic of a job
                 copy = copy._replace(route=route)
-        if not reason and not selection.only_failed_group:
+        elif not reason:
             reason = await self._unread_topics.explain(dead_letter)
         reason = reason or self._explain_refusal(copy.target) or await _prepare_target(cluster, copy)
         if reason:
@@ -313,6 +326,12 @@ def explain_no_route(route: Route, dead_letter: DeadLetter) -> str:
     if dead_letter.source != dead_letter.history.topic:  # a resend to its origin would not reach that handler
         return route.refusal
     return f"{route.refusal}. To reach all groups of {route.source} instead, resend it to the topic"
+
+
+def add_for_all_groups(positions: list[Position], dead_letter: DeadLetter) -> None:
+    """Add the position of a dead letter without a route, if a resend to its topic would reach its group."""
+    if dead_letter.source == dead_letter.history.topic and len(positions) < PROPOSED_MAX:
+        positions.append((dead_letter.partition, dead_letter.record.offset))
 
 
 def _build_copy(dead_letter: DeadLetter, corrected: bytes | None) -> Record:

@@ -19,7 +19,13 @@ from redbroker.jobs.records import list_priority_topics
 from redbroker.operations.dead_letters.letters import load_closed_offsets, read_dead_letters, resolve_span
 from redbroker.operations.dead_letters.partitions import explain_other_partition
 from redbroker.operations.dead_letters.reruns import Routes
-from redbroker.operations.dead_letters.resending import Selection, explain_no_route, find_obstacle, is_sendable
+from redbroker.operations.dead_letters.resending import (
+    Selection,
+    add_for_all_groups,
+    explain_no_route,
+    find_obstacle,
+    is_sendable,
+)
 from redbroker.operations.dead_letters.siblings import Position, Siblings
 from redbroker.operations.dead_letters.unread_topics import UnreadTopics
 
@@ -47,6 +53,8 @@ class ResendPreview:
     """The number of further dead letters that these records repair."""
     notes: set[str] = field(default_factory=set)
     """Sentences that the user must see before confirming."""
+    for_all_groups: list[Position] = field(default_factory=list)
+    """The first skipped dead letters that can reach their group only through their topic."""
 
 
 async def preview_resend(cluster: Cluster, topic: Topic, selection: Selection) -> ResendPreview:
@@ -69,18 +77,19 @@ async def preview_resend(cluster: Cluster, topic: Topic, selection: Selection) -
             continue
         dead_letter = siblings.widen(dead_letter)
         obstacle = find_obstacle(dead_letter, selection)
-        if not obstacle and not selection.only_failed_group:
+        if not obstacle and not selection.needs_route(dead_letter):
             obstacle = await unread_topics.explain(dead_letter)
         if obstacle:
             preview.skipped[obstacle] += 1
             continue
         target = dead_letter.target
-        if not selection.only_failed_group:
+        if not selection.needs_route(dead_letter):
             preview.notes.add(explain_other_partition(dead_letter, cluster.get_topics().get(target)))
         else:
             route = await routes.find(dead_letter.history.group, dead_letter.source)
             if route.refusal:
                 preview.skipped[explain_no_route(route, dead_letter)] += 1
+                add_for_all_groups(preview.for_all_groups, dead_letter)
                 continue
             target = route.topic
             preview.groups[target] = route.group
