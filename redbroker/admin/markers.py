@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 from uuid import uuid4
 
@@ -35,8 +35,14 @@ class Marker(Protocol):
         Return 0 on success. If another process has the lease, return the milliseconds until it expires.
         """
 
-    async def mark_resent(self, positions: Sequence[tuple[int, int]]) -> None:
-        """Store that the dead letters at these (partition, offset) were sent."""
+    async def mark_resent(
+        self, positions: Sequence[tuple[int, int]], *, targets: Collection[str] = (), corrected_count: int = 0
+    ) -> None:
+        """Store that the dead letters at these (partition, offset) were sent.
+
+        For the audit log of a worker, `targets` are the topics that they went to, and `corrected_count` is how many
+        got another value.
+        """
 
     async def mark_dismissed(self, positions: Sequence[tuple[int, int]]) -> None:
         """Store that the dead letters at these (partition, offset) were dismissed."""
@@ -57,7 +63,9 @@ class RedisMarker:
         duration_ms = 0 if release else LEASE_MS
         return await take_resend_lease(self._engine.storage, first_partition, self._lease_id, duration_ms)
 
-    async def mark_resent(self, positions: Sequence[tuple[int, int]]) -> None:
+    async def mark_resent(
+        self, positions: Sequence[tuple[int, int]], *, targets: Collection[str] = (), corrected_count: int = 0
+    ) -> None:
         await store_marks(self._engine.storage, self._engine.log, self.topic, positions, "resent")
 
     async def mark_dismissed(self, positions: Sequence[tuple[int, int]]) -> None:
@@ -76,10 +84,14 @@ class PortMarker:
         """Take, renew or `release` the lease to resend. Return 0, or the milliseconds that another process has it."""
         return await self._request_marking("mark_resent", release=release)
 
-    async def mark_resent(self, positions: Sequence[tuple[int, int]]) -> None:
+    async def mark_resent(
+        self, positions: Sequence[tuple[int, int]], *, targets: Collection[str] = (), corrected_count: int = 0
+    ) -> None:
         """Store that the dead letters at these (partition, offset) were sent. `UsageError` if the lease was lost."""
         structs = [{"partition": partition, "offset": offset} for partition, offset in positions]
-        other_lease_ms = await self._request_marking("mark_resent", letters=structs)
+        other_lease_ms = await self._request_marking(
+            "mark_resent", letters=structs, targets=list(targets), corrected_count=corrected_count
+        )
         if other_lease_ms:
             raise UsageError(
                 f"This command was away for too long, and another process resends dead letters of"

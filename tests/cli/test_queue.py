@@ -117,7 +117,7 @@ def test_dead_letters_are_sent_to_their_queue_again(storage: Server) -> None:
         "refused_targets": {},
     }
     assert command("queue", "redrive", "mails", "--yes").out == "resent 2 records: 2 to mails\n"
-    assert noted(storage)[-1] == "resend dead letters mails.dlq 2 mails"
+    assert noted(storage)[-1] == "resend dead letters mails.dlq 2 mails 0:0 0:1"
     assert states() == (2, 0, 0, 0, 0)
 
 

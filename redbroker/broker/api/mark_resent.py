@@ -3,6 +3,9 @@
 * Only one holder at a time resends the dead letters of a topic. Each request takes or renews the lease, and `release`
   ends it. If another holder has it, `wait_ms` is the rest of its time, and nothing is marked.
 * Offsets outside of the log are ignored, so the marks of a partition grow only with its records.
+* `targets` and `corrected_count` are for the audit log: the topics that the dead letters went to, and how many got
+  another value. The log omits a target that the client may not write to.
+* The rename of a group marks the retries that it has moved in the same way.
 """
 
 from __future__ import annotations
@@ -10,8 +13,10 @@ from __future__ import annotations
 from typing import Any, Literal
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.retry_topics import RETRY_TOPIC
 from redbroker.broker.api import api
 from redbroker.broker.request_context import RequestContext
+from redbroker.engine.audit.resends import format_resend_details
 from redbroker.engine.log.dead_letter_marks import store_marks
 from redbroker.engine.log.offset_ranges import LEASE_MS, take_resend_lease
 from redbroker.security.permissions import Permission
@@ -23,6 +28,8 @@ REQUEST = """
     letters           []
         partition     i32
         offset        i64
+    targets           []str  0+  #0
+    corrected_count   i32    0+  #1
 """
 RESPONSE = """
     throttle_time_ms  i32
@@ -47,12 +54,27 @@ HOLDER_LENGTH_MAX = 64
 @API
 async def mark_resent(request: Any, ctx: RequestContext) -> Any:
     """Take, renew or release the lease for resending, and mark the dead letters of the request as resent."""
-    wait_ms = await mark_with_lease(request, ctx, state="resent", change="resend dead letters")
+    # A resend names its targets, also if its dead-letter topic is named like a retry topic.
+    if RETRY_TOPIC.fullmatch(request.topic) and not request.targets:
+        wait_ms = await mark_with_lease(request, ctx, state="resent", change="move retries")
+    else:
+        details = _describe_resend(request, ctx)
+        wait_ms = await mark_with_lease(request, ctx, state="resent", change="resend dead letters", **details)
     return API.Response(wait_ms=wait_ms)
 
 
+def _describe_resend(request: Any, ctx: RequestContext) -> dict[str, str]:
+    """Return the fields of the audit line for a resend."""
+    positions = [(dead_letter.partition, dead_letter.offset) for dead_letter in request.letters[:DEAD_LETTERS_MAX]]
+    named_targets = request.targets[:DEAD_LETTERS_MAX]
+    targets = [name for name in named_targets if ctx.allows(Permission.WRITE_TOPIC, name, quiet=True)]
+    return format_resend_details(
+        positions, count=len(positions), targets=targets, corrected_count=request.corrected_count
+    )
+
+
 async def mark_with_lease(
-    request: Any, ctx: RequestContext, *, state: Literal["resent", "dismissed"], change: str
+    request: Any, ctx: RequestContext, *, state: Literal["resent", "dismissed"], change: str, **details: str
 ) -> int:
     """Take, renew or release the lease, mark the dead letters of the request, and audit that as `change`. Return 0.
 
@@ -73,6 +95,7 @@ async def mark_with_lease(
     wait_ms = await take_resend_lease(storage, first_partition, request.holder, lease_ms)
     if request.letters and not wait_ms:
         positions = [(dead_letter.partition, dead_letter.offset) for dead_letter in request.letters]
-        async with ctx.audit_block(change, topic=topic.name, letters=str(len(positions))):
+        fields = {"letters": str(len(positions))} | details
+        async with ctx.audit_block(change, topic=topic.name, **fields):
             await store_marks(ctx.engine.storage, ctx.engine.log, topic, positions, state)
     return wait_ms

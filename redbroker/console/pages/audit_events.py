@@ -39,6 +39,8 @@ TEAM_FIELDS = {
     "member",
     "producer_id",
     "letters",
+    "positions",
+    "corrected",
     "messages",
     "partition",
     "offset",
@@ -59,7 +61,11 @@ SENTENCES_BY_CHANGE = {
     ],
     "delete messages": ["deleted messages of the topic {topic}"],
     "send message": ["sent a message to the topic {topic}"],
-    "resend dead letters": ["resent dead letters of the topic {topic}"],
+    "resend dead letters": [
+        "resent dead letters of the topic {topic}, {corrected} with a corrected value",
+        "resent dead letters of the topic {topic}",
+    ],
+    "move retries": ["moved retries of the topic {topic} to a renamed group"],
     "dismiss dead letters": ["dismissed dead letters of the topic {topic}"],
     "rerun record": ["ran a record of the topic {topic} again for the group {group}"],
     "resend skipped events": ["sent skipped events to the group {group}"],
@@ -208,7 +214,9 @@ def hide_forbidden_offsets(fields: Fields, allows: Callable[[Permission, str], b
     may_describe = all(
         allows(permission, fields[field]) for field, permission in PERMISSIONS.items() if field in fields
     )
-    visible_fields = {field: value for field, value in fields.items() if may_describe or field != "offset"}
+    visible_fields = {
+        field: value for field, value in fields.items() if may_describe or field not in ("offset", "positions")
+    }
     for field in OFFSET_FIELDS & visible_fields.keys():
         words = []
         for topic, word in split_list_field(field, visible_fields[field]):

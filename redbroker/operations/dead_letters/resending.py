@@ -30,6 +30,7 @@ from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS
 from redbroker.base.types import split_into_chunks
 from redbroker.base.units import format_count
 from redbroker.client.errors import BrokenBatchError
+from redbroker.engine.audit.resends import LISTED_POSITIONS_MAX, format_resend_details
 from redbroker.engine.log.offset_ranges import OffsetRanges
 from redbroker.engine.shares.dead_letters import MESSAGES
 from redbroker.operations.dead_letters.lease import hold_lease
@@ -118,6 +119,7 @@ class _Copy(NamedTuple):
     """The other dead letters that it repairs."""
     route: Route | None
     """How it reaches only its group. None if it is appended to its original topic."""
+    is_corrected: bool = False
 
     @property
     def target(self) -> str:
@@ -161,8 +163,7 @@ async def resend(
             raise
         finally:
             if outcome.sent:
-                marked_count = outcome.sent.total() + outcome.merged_count
-                audit_fields.update(letters=str(marked_count), to=", ".join(outcome.sent))
+                audit_fields.update(run.describe_for_audit())
         if not outcome.sent:
             audit_fields.clear()  # nothing has changed, so write no audit line
     return outcome
@@ -195,6 +196,18 @@ class _ResendRun:
         self._merged_positions: set[Position] = set()
         self.chunk: list[_Copy] = []
         """The records that are sent next, or right now."""
+        self._first_positions: list[Position] = []
+        self._corrected_count = 0
+
+    def describe_for_audit(self) -> dict[str, str]:
+        """Return the fields of the audit line for what was sent."""
+        sent = self._outcome.sent
+        return format_resend_details(
+            self._first_positions,
+            count=sent.total() + self._outcome.merged_count,
+            targets=sent,
+            corrected_count=self._corrected_count,
+        )
 
     async def send_span(self, starts: dict[int, int], ends: dict[int, int], seconds_max: float) -> None:
         """Read the dead letters between these offsets, and send the selected ones in chunks.
@@ -254,6 +267,7 @@ class _ResendRun:
         dead_letter = self._siblings.widen(dead_letter)
         part = _extract_failed_part(dead_letter) if selection.corrected is None else dead_letter
         copy = _Copy(part._replace(record=_build_copy(part, selection.corrected)), siblings=[], route=None)
+        copy = copy._replace(is_corrected=copy.dead_letter.record.value != part.record.value)
         reason = find_obstacle(dead_letter, selection)
         if not reason and selection.needs_route(dead_letter):
             route = await self._routes.find(dead_letter.history.group, dead_letter.source)
@@ -286,7 +300,7 @@ class _ResendRun:
         """
         results = await asyncio.gather(*map(self._send, self.chunk), return_exceptions=True)
         failures: list[KafkaError] = []
-        sent_positions: list[tuple[int, int]] = []
+        sent_copies: dict[Position, _Copy] = {}  # by each dead letter that they repair
         for copy, result in zip(self.chunk, results, strict=True):
             if isinstance(result, KafkaError):
                 failures.append(result)
@@ -301,15 +315,24 @@ class _ResendRun:
                     self._outcome.groups[copy.target] = copy.route.group
                 if copy.route and copy.route.note:
                     self._outcome.notes.add(copy.route.note)
-                sent_positions += [(copy.dead_letter.partition, copy.dead_letter.record.offset), *copy.siblings]
-        for partition, offset in sent_positions:
-            self._closed_offsets[partition].add(offset)
-        for positions in split_into_chunks(sent_positions, MARKED_AT_ONCE):
-            await self._sender.mark_resent(positions)
+                position = (copy.dead_letter.partition, copy.dead_letter.record.offset)
+                sent_copies |= dict.fromkeys([position, *copy.siblings], copy)
+        await self._mark_resent(sent_copies)
         for failure in failures:
             if failure.retriable:
                 raise failure
             self._outcome.skipped[str(failure)] += 1
+
+    async def _mark_resent(self, copies: dict[Position, _Copy]) -> None:
+        """Store that the dead letters at these positions were sent, and remember that for the audit log."""
+        for partition, offset in copies:
+            self._closed_offsets[partition].add(offset)
+        self._first_positions = [*self._first_positions, *copies][:LISTED_POSITIONS_MAX]
+        self._corrected_count += sum(copy.is_corrected for copy in copies.values())
+        for positions in split_into_chunks(list(copies), MARKED_AT_ONCE):
+            targets = sorted({copies[position].target for position in positions})
+            corrected_count = sum(copies[position].is_corrected for position in positions)
+            await self._sender.mark_resent(positions, targets=targets, corrected_count=corrected_count)
 
     async def _send(self, copy: _Copy) -> str:
         """Send one record. Return why it was not sent, or an empty string."""

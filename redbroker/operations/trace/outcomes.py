@@ -40,7 +40,7 @@ NOT_COMMITTED = (
 )
 MAYBE_HANDLED_AGAIN = (
     "The group may have handled it again since: when it failed, an earlier record waited for a retry with keep_order."
-    " A restart or rebalance during that wait has repeated both."
+    " Only a restart or rebalance during that wait would have repeated it, and it is not known whether there was one."
 )
 KEPT_WARNING = "Results can come twice if it is resent: its record may have other results, or still wait in a join."
 STREAM_WARNING = (

@@ -1,0 +1,27 @@
+"""What the audit log says about a resend of dead letters. Commands, the console and workers write the same fields."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+
+LISTED_POSITIONS_MAX = 20
+"""So many always fit into one field."""
+
+
+def format_resend_details(
+    positions: Sequence[tuple[int, int]], *, count: int, targets: Collection[str], corrected_count: int
+) -> dict[str, str]:
+    """Return the fields for `count` dead letters, of which `positions` has at least the first ones.
+
+    `targets` are the topics that they were sent to, and `corrected_count` is how many were sent with another value.
+    """
+    details = {"letters": str(count)}
+    if targets:  # a command of 0.9 does not name them to the worker
+        details["to"] = ", ".join(targets)
+    listed = [f"{partition}:{offset}" for partition, offset in positions[:LISTED_POSITIONS_MAX]]
+    if count > len(listed):
+        listed.append("...")
+    details["positions"] = " ".join(listed)
+    if corrected_count:
+        details["corrected"] = str(corrected_count)
+    return details
