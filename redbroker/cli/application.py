@@ -33,7 +33,7 @@ COMMANDS = {
     "queue": "Show job queues, cancel or start their jobs, and pause them.",
     "streams": "Show stream applications, and delete their state.",
     "transaction": "Show transactions, and abort those that hold up consumers.",
-    "dlq": "Show dead letters, and resend or dismiss them.",
+    "dlq": "Show dead letters, and retry, resend or dismiss them.",
     "user": "Create, list and delete the users that log in to workers.",
     "acl": "Show and change what users may do.",
     "quota": "Limit how much users, client ids and addresses may use.",

@@ -178,7 +178,7 @@ def rerun(
     The record goes to a retry topic of the group, which only handlers of `subscribe` read.
     A handler with an inbox skips a record that it has handled before.
     If the group has not finished the record, or its dead letter was resent, this needs --force.
-    For an open dead letter, use `redbroker dlq resend --only-failed-group`, which also marks it as resent.
+    For an open dead letter, use `redbroker dlq retry`, which also marks it as resent.
     """
     from redbroker.cli.rerun import confirm_and_rerun
 

@@ -24,6 +24,7 @@ PREVIEW_CHARS = 100
 NAMES_MAX = 5
 STATE_STYLES: dict[State, str] = {"done": "green", "retrying": "yellow", "unknown": "yellow", "dead": "bold red"}
 STATE_CHARS = len("dismissed")
+CORRECTION_FILE = "corrected-value"
 INDENT = "  "
 
 
@@ -118,20 +119,26 @@ def _render_outcome(line: Line, outcome: Outcome, group_chars: int) -> Iterator[
 
 def _describe_repair(line: Line, outcome: Outcome, letter_arguments: str) -> Iterator[str]:
     """Yield the command that repairs an open dead letter, and what the user must know about it."""
-    if outcome.is_handled:
-        yield f"repair: redbroker dlq dismiss {letter_arguments}"
-    elif outcome.repair == "resend to group":
-        yield f"repair: redbroker dlq resend {letter_arguments} --only-failed-group"
-    elif outcome.repair == "resend to all":
-        yield f"repair: redbroker dlq resend {letter_arguments}"
-        if outcome.is_part:
-            yield "        this sends only the part that has failed, and only to this application"
-        else:
-            yield "        this group cannot get it alone: all groups of the topic may handle it again"
-    else:
+    dismiss_command = f"redbroker dlq dismiss {letter_arguments}"
+    if outcome.is_handled or outcome.is_broken_batch:
+        yield f"repair: {dismiss_command}"
+    elif outcome.repair == "rerun":
         topic, partition, offset = line.origin
         yield f"repair: redbroker group rerun {shlex.join([outcome.group, topic])} {partition}:{offset}"
         yield "        do not resend this dead letter: its headers name another record as its origin"
+    else:
+        sends_part = outcome.is_part and not outcome.is_undecodable  # a correction replaces the whole record
+        reaches_all = outcome.repair == "resend to all" and not sends_part
+        arguments = f"{letter_arguments} --value {CORRECTION_FILE}" if outcome.is_undecodable else letter_arguments
+        yield f"repair: redbroker dlq resend {arguments}" if reaches_all else f"repair: redbroker dlq retry {arguments}"
+        if reaches_all:
+            yield "        this group cannot get it alone: all groups of the topic may handle it again"
+        elif sends_part:
+            yield "        this sends only the part that has failed, and only to this application"
+        if outcome.is_undecodable:
+            yield f"        it cannot be decoded: first write the right value to the file {CORRECTION_FILE}"
+            yield "        if the value is right, fix the service that reads it, and leave out --value"
+            yield f"or:     {dismiss_command}"
     if outcome.repair_warning:
         yield f"        {outcome.repair_warning}"
 

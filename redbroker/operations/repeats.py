@@ -60,8 +60,7 @@ class Findings:
             return ""
         return (
             f"It has the open dead letter {letter}, which would stay open. Fix: send that one back, with"
-            f" `redbroker dlq resend {letter.topic} {letter.partition}:{letter.offset} --only-failed-group`,"
-            " or dismiss it first."
+            f" `redbroker dlq retry {letter.topic} {letter.partition}:{letter.offset}`, or dismiss it first."
         )
 
 

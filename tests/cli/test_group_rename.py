@@ -266,7 +266,7 @@ def test_after_an_ended_rename_the_trace_claims_nothing_for_either_group(teams: 
     trace = teams.redis.out("trace ended")
     assert re.search("after +unknown", trace)
     assert "The group no longer exists." in trace
-    assert "--only-failed-group" not in trace
+    assert "dlq retry" not in trace
 
 
 def test_a_deletion_warns_of_retries_that_the_user_cannot_see(teams: Teams) -> None:

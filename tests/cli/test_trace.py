@@ -83,7 +83,7 @@ def test_a_trace_shows_the_group_that_has_failed_and_its_command_repairs_it(stor
         "  shipping  dead       1 failed attempt; ValueError: no address",
         f"    at:     {location}",
         "    see:    redbroker dlq show orders.dlq 0:0",
-        "    repair: redbroker dlq resend orders.dlq 0:0 --only-failed-group",
+        "    repair: redbroker dlq retry orders.dlq 0:0",
     ]
     assert lines.count(f"done: {DONE_MEANING}") == 1
     [record] = as_json("trace", "order-7")["records"]

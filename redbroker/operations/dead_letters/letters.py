@@ -23,6 +23,7 @@ from redbroker.engine.loads import limit_page_bytes
 from redbroker.engine.log.dead_letter_marks import DeadLetterState, Marks
 from redbroker.engine.log.offset_ranges import OffsetRanges
 from redbroker.engine.shares.dead_letters import PREFIX as KAFKA_PREFIX
+from redbroker.operations.dead_letters import causes
 from redbroker.operations.records.nearest import read_nearest_record
 from redbroker.wire.records import Record
 
@@ -67,6 +68,11 @@ class DeadLetter(NamedTuple):
     def error_location(self) -> str:
         """The user's line in its traceback, as `app.py:14 in total_of`. It is empty if that is not known."""
         return parse_error_location(self.get_failure_header("traceback"))
+
+    @property
+    def is_undecodable(self) -> bool:
+        """Whether it has failed before a handler got it, so that it would fail again as it is."""
+        return causes.is_undecodable(self.get_failure_header("cause"))
 
     @property
     def source(self) -> str:

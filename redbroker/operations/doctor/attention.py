@@ -122,7 +122,7 @@ def find_dead_letter_incidents(rows: Sequence[DeadLetterRow]) -> Iterator[Incide
             subject="topic",
             name=topic,
             sentence=f"Open dead letters in {topic}",
-            effect=f"{effect}. See why, and resend or dismiss them.",
+            effect=f"{effect}. See why, and retry or dismiss them.",
             fix=f"redbroker dlq list {topic}",
         )
 

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.types import format_record_position
+from redbroker.operations.dead_letters import causes
 
 if TYPE_CHECKING:
     from redbroker.wire.records import Record
@@ -42,8 +43,9 @@ State = Literal[
 Repair = Literal["resend to group", "resend to all", "rerun"]
 """How a record with an open dead letter gets to its group again.
 
-    resend to group  `dlq resend --only-failed-group`
-    resend to all    `dlq resend`, because the group reads no retry topics, as a stream application
+    resend to group  `dlq retry`
+    resend to all    `dlq resend`, because the group reads no retry topics, as a stream application. For a failed
+                     part, `dlq retry`
     rerun            `group rerun`, because the dead letter names another record as its origin
 """
 
@@ -98,6 +100,16 @@ class Outcome:
     """The command that gives a skipped record to its group, once that has a handler."""
     is_declared: bool = False
     """Whether the service has a class for the type of a skipped record. Then skipping it is ordinary."""
+
+    @property
+    def is_undecodable(self) -> bool:
+        """Whether its open dead letter would fail again as it is. Then offer to correct or to dismiss it."""
+        return self.state == "dead" and causes.is_undecodable(self.error)
+
+    @property
+    def is_broken_batch(self) -> bool:
+        """Whether its open dead letter is a whole batch, which has no value to correct. Then offer to dismiss it."""
+        return self.state == "dead" and causes.is_broken_batch(self.error)
 
     @property
     def is_unexpected(self) -> bool:
