@@ -332,3 +332,26 @@ def test_a_message_leads_to_the_trace_of_its_key(site: Site) -> None:
 def test_a_key_is_linked_only_as_a_string_that_finds_it(key: DisplayedBytes, traced_value: str | None) -> None:
     parameters = parse_qs(urlsplit(build_key_trace_url(key)).query)
     assert parameters.get("value", [None]) == [traced_value]
+
+
+@pytest.mark.parametrize(("error", "can_correct"), [("DeserializationError", True), ("BrokenBatchError", False)])
+def test_a_message_that_cannot_be_decoded_leads_to_correcting_or_dismissing(
+    site: Site, error: str, can_correct: bool
+) -> None:
+    async def bury(connection: Connection) -> None:
+        for name in ("payments", "payments.dlq"):
+            await connection.engine.topics.create(name, 1)
+        failure = build_failure("shipping", f"{error}: no JSON", f"payments/0/0/{PLACED_MS}")
+        async with Producer(connection) as producer:
+            await producer.send("payments", b"{,}", key=b"7", timestamp_ms=PLACED_MS)
+            await producer.send("payments.dlq", b"{,}", key=b"7", headers=failure)
+        await connection.engine.offsets.commit("shipping", [Commit("payments", 0, 1)])
+
+    site.run(bury)
+    browser = TextBrowser(site, "/trace?value=7")
+    assert "Repair…" not in browser.text
+    assert "Dismiss…" in browser.text
+    assert ("Correct…" in browser.text) == can_correct
+    if can_correct:
+        browser.follow("Correct…")
+        assert '<details id="correct" open>' in browser.response.text
