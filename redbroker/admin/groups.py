@@ -12,6 +12,7 @@ from redbroker.admin.lookups import find_topic, quote_name
 from redbroker.admin.positions import Place, PlaceError, Position, resolve_exact_offsets, resolve_position
 from redbroker.admin.reports import catalog
 from redbroker.admin.skipped import load_skipped_metadata
+from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, suggest_similar_name
 from redbroker.base.retry_topics import list_retry_stems
 from redbroker.base.types import TopicPartition
@@ -71,12 +72,10 @@ async def require_no_streams(cluster: Cluster, name: str, fix_command: str) -> N
     """Raise `RefusedError` if the group `name` belongs to a stream application.
 
     Such an application stores its offsets together with its state, so they must not be changed alone. The message
-    recommends `redbroker <fix_command>` instead.
+    recommends `fix_command` instead.
     """
     if await cluster.load_report(catalog.GROUP_IS_APPLICATION, name):
-        raise RefusedError(
-            f"{name} is a stream application, whose offsets belong to its state; fix: redbroker {fix_command}"
-        )
+        raise RefusedError(f"{name} is a stream application, whose offsets belong to its state; fix: {fix_command}")
 
 
 def select_retry_topics(cluster: Cluster, name: str, topics: Collection[str]) -> set[str]:
@@ -257,7 +256,7 @@ async def _require_movable(
     """Raise unless the caller may read the group and these topics. Without `force`, refuse a stream application."""
     cluster.caller.require_change(Permission.READ_GROUP, name)
     if not force:
-        await require_no_streams(cluster, name, f"streams reset {name} --to start")
+        await require_no_streams(cluster, name, format_command("streams reset", name, options=["--to", "start"]))
     for topic in {partition.topic for partition in partitions}:
         cluster.caller.require_change(Permission.READ_TOPIC, topic)
 
@@ -266,7 +265,7 @@ async def require_deletable(cluster: Cluster, name: str, *, force: bool = False)
     """Raise if the caller may not delete a group, or it has members. Without `force`, refuse a stream application."""
     await cluster.require_permission(Permission.DELETE_GROUP, name)
     if not force:
-        await require_no_streams(cluster, name, f"streams delete {name}")
+        await require_no_streams(cluster, name, format_command("streams delete", name))
     await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
 
 

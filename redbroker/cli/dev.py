@@ -11,6 +11,7 @@ from typing import Annotated
 
 import typer
 
+from redbroker.base.command_lines import format_command
 from redbroker.base.errors import UsageError
 from redbroker.cli.running import load_redis_settings, run
 from redbroker.cli.worker import AdvertiseOption, HostOption, HttpPortOption, PortOption
@@ -46,9 +47,9 @@ def command(
     if settings.workers > 1:
         from redbroker.engine.storage_url import format_storage_name
 
+        command = format_command("worker", options=["--storage", format_storage_name(settings.storage_url)])
         raise UsageError(
-            f"`redbroker dev` runs one worker, but workers = {settings.workers}; fix: unset it, or run"
-            f" `redbroker worker --storage {format_storage_name(settings.storage_url)}`."
+            f"`redbroker dev` runs one worker, but workers = {settings.workers}; fix: unset it, or run `{command}`."
         )
     if copies > 1:
         from redbroker.cli.dev_cluster import serve_cluster

@@ -57,6 +57,8 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
     from redbroker.wire.records import Record
 
+UNREAD_NAMES_MAX = 5
+
 app = typer.Typer(no_args_is_help=True, help="Show dead letters, and retry, resend or dismiss them.")
 
 VALUE_BYTES_MAX = 32 << 20
@@ -85,6 +87,8 @@ def _list_topics(settings: Settings, output: Format) -> None:
     """Print each dead-letter topic, with how many of its dead letters are open, resent and dismissed."""
     from redbroker.operations.dead_letters.letters import count_by_state, find_dead_letter_topics
 
+    unread_topics: list[str] = []
+
     async def load_rows(cluster: Cluster) -> list[dict[str, object]]:
         waiting_column = "waiting" if output is Format.JSON else "not resent"
         rows: list[dict[str, object]] = []
@@ -92,10 +96,17 @@ def _list_topics(settings: Settings, output: Format) -> None:
             counts = await count_by_state(cluster, topic)
             row = {"topic": topic.name, waiting_column: counts["open"], "resent": counts["resent"]}
             rows.append(row | {"dismissed": counts["dismissed"]})
+        unread_topics.extend(sorted(name for name in cluster.get_topics() if not cluster.is_readable(name)))
         return rows
 
     topic_rows = run_with_cluster(settings, load_rows)
-    print_rows(topic_rows, output, if_empty=add_storage_name("no topic has dead letters", settings))
+    sentence = "no topic that you may read has dead letters" if unread_topics else "no topic has dead letters"
+    print_rows(topic_rows, output, if_empty=add_storage_name(sentence, settings))
+    if unread_topics:
+        names = ", ".join(unread_topics[:UNREAD_NAMES_MAX])
+        if len(unread_topics) > UNREAD_NAMES_MAX:
+            names += f" and {len(unread_topics) - UNREAD_NAMES_MAX:,} more"
+        print_note(f"not searched, because you lack the permission Read: {names}")
 
 
 def _list_newest(settings: Settings, topic_name: str, count: int, output: Format) -> None:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from redbroker.admin.positions import Position
+from redbroker.base.command_lines import format_command
 from redbroker.base.errors import KafkaError, UsageError, suggest_similar_name
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
@@ -129,7 +130,8 @@ def seek(
 
     async def plan_moves(cluster: Cluster) -> list[groups.Move]:
         """Return the current and the new offset of each partition, and print notes on the effects. Change nothing."""
-        await groups.require_no_streams(cluster, name, fix_command=f"streams reset {name} --to {to or 'start'}")
+        reset_command = format_command("streams reset", name, options=["--to", to or "start"])
+        await groups.require_no_streams(cluster, name, fix_command=reset_command)
         partitions, retry_topics = await groups.select_partitions(cluster, name, topic)
         if retry_topics:
             print(f"retry topics are not moved: {', '.join(retry_topics)}", file=sys.stderr)

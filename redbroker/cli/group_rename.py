@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.admin.over_redis import OverRedis
+from redbroker.base.command_lines import format_command
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
 from redbroker.cli.output import print_result
@@ -49,7 +49,7 @@ def confirm_and_rename(
     outcome = f"group {new} has got {_describe(plan, moved_count)} of group {old}"
     print_result(output, escape_controls(outcome), _summarize(plan, moved_count))
     if not retries_only:
-        deletion = f"redbroker group delete {shlex.quote(old)} --retry-topics"
+        deletion = format_command("group delete", old, options=["--retry-topics"])
         print_note(escape_controls(f"start the service with the new name. To delete the old group, run `{deletion}`"))
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -13,6 +12,7 @@ import typer
 
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.queue_limits import describe_differences, describe_waits
+from redbroker.base.command_lines import format_command
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.logs import escape_controls
 from redbroker.cli import dlq, queue_removal
@@ -143,7 +143,7 @@ def jobs(
         if output is Format.TEXT and not state:
             with suppress(KafkaError):
                 topic = await find_dead_letter_topic(cluster, name)
-                dead_letters_hint = f"dead letters: redbroker dlq list {shlex.quote(escape_controls(topic))}"
+                dead_letters_hint = "dead letters: " + format_command("dlq list", escape_controls(topic))
         return pages
 
     pages = run_with_cluster(load_settings_preferring_redis(storage), load_pages)
@@ -160,7 +160,12 @@ def jobs(
         if job_state == "waiting" and limit_notes:
             print("\n".join(limit_notes))
         if job_state in cursors:
-            print(f"more: redbroker queue jobs {name} --state {job_state} --limit {limit} --after {cursors[job_state]}")
+            command = format_command(
+                "queue jobs",
+                name,
+                options=["--state", job_state, "--limit", str(limit), "--after", str(cursors[job_state])],
+            )
+            print(f"more: {command}")
         elif not job_page["jobs"]:
             print(f"no more {job_state} jobs" if after else f"no {job_state} jobs")
         if not state:

@@ -51,6 +51,8 @@ def confirm_and_resend(
     plan = run_with_cluster(settings, lambda cluster: plan_resend(cluster, group, types, topics))
     _print_findings(plan)
     details = {"group": group, "types": [asdict(counts) for counts in plan.counts.values()]}
+    if not plan.sendable_count and not topics and settings.bootstrap_server is not None:
+        print_note("This covers only the topics on which you have the permission Describe.")
     if not plan.sendable_count and not dry_run:
         sentence = f"nothing to send to the group {group}"
         print_result(output, escape_controls(sentence), {**details, "sent": 0, "still_skipped": None})

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 
 from rich.text import Text
 
 from redbroker.admin.moments import format_time
+from redbroker.base.command_lines import format_command
 from redbroker.base.logs import escape_controls, to_string_or_base64
 from redbroker.base.units import format_count
 from redbroker.cli.consume import build_decoded_fields
@@ -111,26 +111,29 @@ def _render_outcome(line: Line, outcome: Outcome, group_chars: int) -> Iterator[
     if outcome.error_location:
         yield Text(f"{2 * INDENT}at:     {escape_controls(outcome.error_location)}")
     if outcome.state == "dead" and (letter := outcome.dead_letter):
-        arguments = f"{shlex.quote(letter.topic)} {letter.partition}:{letter.offset}"
-        yield Text(f"{2 * INDENT}see:    redbroker dlq show {arguments}")
-        for repair_line in _describe_repair(line, outcome, arguments):
+        position = f"{letter.partition}:{letter.offset}"
+        yield Text(f"{2 * INDENT}see:    {format_command('dlq show', letter.topic, position)}")
+        for repair_line in _describe_repair(line, outcome, letter.topic, position):
             yield Text(2 * INDENT + escape_controls(repair_line))
 
 
-def _describe_repair(line: Line, outcome: Outcome, letter_arguments: str) -> Iterator[str]:
+def _describe_repair(line: Line, outcome: Outcome, dlq: str, position: str) -> Iterator[str]:
     """Yield the command that repairs an open dead letter, and what the user must know about it."""
-    dismiss_command = f"redbroker dlq dismiss {letter_arguments}"
+    dismiss_command = format_command("dlq dismiss", dlq, position)
     if outcome.is_handled or outcome.is_broken_batch:
         yield f"repair: {dismiss_command}"
     elif outcome.repair == "rerun":
         topic, partition, offset = line.origin
-        yield f"repair: redbroker group rerun {shlex.join([outcome.group, topic])} {partition}:{offset}"
+        yield "repair: " + format_command("group rerun", outcome.group, topic, f"{partition}:{offset}")
         yield "        do not resend this dead letter: its headers name another record as its origin"
     else:
         sends_part = outcome.is_part and not outcome.is_undecodable  # a correction replaces the whole record
         reaches_all = outcome.repair == "resend to all" and not sends_part
-        arguments = f"{letter_arguments} --value {CORRECTION_FILE}" if outcome.is_undecodable else letter_arguments
-        yield f"repair: redbroker dlq resend {arguments}" if reaches_all else f"repair: redbroker dlq retry {arguments}"
+        value_option = ["--value", CORRECTION_FILE] if outcome.is_undecodable else []
+        if reaches_all:
+            yield "repair: " + format_command("dlq resend", dlq, position, options=value_option)
+        else:
+            yield "repair: " + format_command("dlq retry", dlq, position, options=value_option)
         if reaches_all:
             yield "        this group cannot get it alone: all groups of the topic may handle it again"
         elif sends_part:

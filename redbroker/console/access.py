@@ -49,7 +49,7 @@ FORWARDING_HEADERS = ("forwarded", "x-forwarded-for", "x-forwarded-prefix", "x-r
 NEEDS_KAFKA_LOGIN = "To change users, ACLs and quotas, log in with a user that the Kafka port accepts, too."
 NEEDS_WORKER = (
     "This console has no login, so it does not change users, ACLs and quotas. Use the console of a worker, or the"
-    " commands redbroker user, acl and quota."
+    " commands `redbroker user`, `acl` and `quota`."
 )
 
 

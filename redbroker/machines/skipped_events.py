@@ -14,12 +14,12 @@ Otherwise the cursor stays. So copies can be sent any number of times: no event 
 from __future__ import annotations
 
 import json
-import shlex
 import zlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, Protocol
 
+from redbroker.base.command_lines import format_command
 from redbroker.base.types import TopicPartition
 
 MARK = "skipped="
@@ -55,8 +55,7 @@ def shorten_type_name(name: str) -> str:
 def format_resend_command(group: str, declared_types: Iterable[str] = ()) -> str:
     """Return the command that gives a group its unexpected events, or those of these types, for pasting in a shell."""
     options = [f"--type={name}" for name in declared_types]
-    arguments = [*options, "--", group] if group.startswith("-") else [group, *options]
-    return shlex.join(["redbroker", "group", "resend-skipped", *arguments])
+    return format_command("group resend-skipped", group, options=options)
 
 
 class Cursor(NamedTuple):

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import enum
-import shlex
 
+from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode
 from redbroker.security.acls import Operation, ResourceType
 
@@ -69,7 +69,7 @@ class Permission(enum.Enum):
         if len(name) > NAME_CHARACTERS_MAX or "*" in name:
             return message
         operation_name, type_name = (part.name.lower().replace("_", "-") for part in self.value)
-        resource_option = "--cluster" if type_name == "cluster" else f"--{type_name} {shlex.quote(name)}"
-        user = shlex.quote(principal.removeprefix("User:"))
-        command = f"redbroker acl add {user} -o {operation_name} {resource_option}"
+        resource_option = ["--cluster"] if type_name == "cluster" else [f"--{type_name}", name]
+        user = principal.removeprefix("User:")
+        command = format_command("acl add", user, options=["-o", operation_name, *resource_option])
         return f"{message} Unless an ACL denies it, an administrator can add it: {command}"

@@ -39,7 +39,7 @@ async def load_rerun_topics(engine: Engine, request: ReportRequest) -> RerunTopi
     topic = request.options.get("topic", "")
     does_not_read = _refuse(f"the group {name} does not read {topic}. If its service is new, start it first")
     if not request.sees_topic(topic):
-        return does_not_read
+        return _refuse(f"you do not have the permission Describe Topic on {topic}")
     stem, _, number = topic.rpartition(".retry-")
     if number.isdecimal() and (source := read_retry_source(stem, name)):
         return _refuse(f"{topic} is a retry topic of the group {name}. Name the original record in {source}")

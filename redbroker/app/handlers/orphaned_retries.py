@@ -6,11 +6,11 @@ That happens when its group was renamed, or when it has a login without a permis
 from __future__ import annotations
 
 import logging
-import shlex
 from collections import defaultdict
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from redbroker.base.command_lines import format_command
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.retry_topics import list_retry_stems, may_be_stem
 from redbroker.base.types import TopicPartition
@@ -58,13 +58,12 @@ async def warn_of_orphaned_retries(engine: ClientEngine, subscriptions: Collecti
             if unread_count:
                 log.warning(
                     "Group %r has %s of %s, and no member reads that topic. If the group was renamed, no service"
-                    " handles its retries. Fix: add formerly=%r beside its new name, or move them with"
-                    " `redbroker group rename %s NEW_NAME --retries-only`.",
+                    " handles its retries. Fix: add formerly=%r beside its new name, or move them with `%s`.",
                     group,
                     format_count(unread_count, "waiting retry record"),
                     source,
                     group,
-                    shlex.quote(group),
+                    format_command("group rename", group, "NEW_NAME", options=["--retries-only"]),
                 )
 
 

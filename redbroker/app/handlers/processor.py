@@ -13,7 +13,6 @@ If an outage may have caused the failure, `process` raises `Excused`, and the re
 from __future__ import annotations
 
 import logging
-import shlex
 from collections.abc import Callable
 from functools import lru_cache, partial
 from typing import Any
@@ -42,6 +41,7 @@ from redbroker.app.sending.copies import ByteSender, send_copy, send_to_dlq
 from redbroker.app.sending.result_buffer import ResultBuffer, Results, Source
 from redbroker.app.sending.sender import Sender
 from redbroker.app.values.value_types import format_type
+from redbroker.base.command_lines import format_command
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error, format_error_location
 from redbroker.base.folded_log import Reminders
@@ -276,7 +276,10 @@ class RecordProcessor:
         is_undeclared = isinstance(event_type, str)
         name = self._name(record)
         if is_retry:  # only the records of the topic itself are in the commits
-            advice = f"give it this retry: redbroker group rerun {shlex.quote(subscription.group)} {name}"
+            original = find_earlier_attempts(record, subscription.topic.name)
+            position = f"{original.partition}:{original.offset}"
+            command = format_command("group rerun", subscription.group, original.topic, position)
+            advice = f"give it this retry: {command}"
         else:
             command = _format_command(subscription.group, stored_name, is_declared=not is_undeclared)
             advice = f"give it the skipped events: {command}"

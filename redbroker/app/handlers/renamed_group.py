@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import logging
-import shlex
 from typing import TYPE_CHECKING
 
+from redbroker.base.command_lines import format_command
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 
@@ -60,10 +60,9 @@ def _warn_of_old_name(rename: Rename) -> None:
         log.warning(
             "Group %r was renamed to %s, which continues its work in %s. This service ends the rename, and both groups"
             " handle each record. Fix: stop it, and start it with the new name. To roll back instead, stop the"
-            " other service, and move its waiting retries back: `redbroker group rename %s %s --retries-only`.",
+            " other service, and move its waiting retries back: `%s`.",
             group,
             repr(new_name) if new_name else "another group",
             topic,
-            shlex.quote(new_name or "NEW_NAME"),
-            shlex.quote(group),
+            format_command("group rename", new_name or "NEW_NAME", group, options=["--retries-only"]),
         )

@@ -17,7 +17,6 @@ import asyncio
 import functools
 import logging
 import random
-import shlex
 from collections.abc import Callable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Protocol, cast
@@ -42,6 +41,7 @@ from redbroker.app.jobs.waiting_jobs import WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
 from redbroker.app.sending.handler_call import runs_in_app_loop
 from redbroker.app.sending.result_buffer import DelayedJob
+from redbroker.base.command_lines import format_command
 from redbroker.base.durations import Duration, parse_time_limit_s, to_seconds
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -583,13 +583,11 @@ class Queue(Generic[V]):
                 else:
                     continue
                 log.warning(
-                    "Queue %s: the function %s %s, but its earlier schedule continues. Fix: redbroker queue"
-                    " cancel %s %s",
+                    "Queue %s: the function %s %s, but its earlier schedule continues. Fix: %s",
                     self.name,
                     function or name,
                     problem,
-                    self.name,
-                    shlex.quote(name),
+                    format_command("queue cancel", self.name, name),
                 )
 
     def _get_topic_ids(self) -> list[UUID | None]:

@@ -8,6 +8,7 @@ from typing import Any, Protocol
 
 from redbroker.app.retries import BEHIND_HEADER, SOURCE_HEADER, Headers, History, build_failure_headers
 from redbroker.base.backoff import Backoff
+from redbroker.base.command_lines import format_command
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import LoggedTracebacks, format_error, format_error_location
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -69,11 +70,11 @@ async def send_to_dlq(
         headers.append((BEHIND_HEADER, str(behind_offset).encode()))
     dead_letter = await send_copy(sender, dlq, record, headers, name)
     if dead_letter.offset >= 0:
-        command = f"show {dead_letter.topic} {dead_letter.partition}:{dead_letter.offset}"
+        command = format_command("dlq show", dead_letter.topic, f"{dead_letter.partition}:{dead_letter.offset}")
     else:  # it waits for a transaction, so it has no offset yet
-        command = f"list {dead_letter.topic}"
+        command = format_command("dlq list", dead_letter.topic)
     cause = format_error(error) + format_error_location(error)
     exc_info = tracebacks.share(error, name)
     if exc_info is error:  # equal failures share the hint, like the traceback
         cause += hint
-    log.error("%s is now a dead letter (redbroker dlq %s): %s", name, command, cause, exc_info=exc_info)
+    log.error("%s is now a dead letter (%s): %s", name, command, cause, exc_info=exc_info)

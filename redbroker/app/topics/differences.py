@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import shlex
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
@@ -68,7 +69,7 @@ def warn_if_configs_differ(declared: DeclaredTopic, existing: Topic) -> None:
     advice.about(
         topic=existing.name,
         configs=", ".join(differences),
-        options=" ".join(f"--set {difference}" for difference in differences),
+        options=" ".join(f"--set {shlex.quote(difference)}" for difference in differences),
         records=" and ".join(lost_records),
     ).log()
 

@@ -37,7 +37,7 @@ RECORD_PAGES = re.compile(
 """The pages that wait for the quota. All others stay open, so that an overdrawn user can still see and repair."""
 OVERDRAWN = (
     f"The quota {CONSUMER_BYTES} of your user is exceeded, and this page counts for it. This page tries again."
-    " fix: wait, or increase the quota with redbroker quota set --fetch\n"
+    " fix: wait, or increase the quota with `redbroker quota set --fetch`\n"
 )
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import logging
-import shlex
 
+from redbroker.base.command_lines import format_command
 from redbroker.base.units import format_count
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.consumer.partition_state import PartitionState
@@ -33,12 +33,13 @@ def log_skipped_records(config: ConsumerConfig, state: PartitionState, *, is_gro
         return
     log.warning(
         "Group %r skips %s: it has no committed offset there, and auto_offset_reset is %s. The group is not new, so"
-        " they may have arrived while it was stopped. Fix: to read them, stop its members and run"
-        " `redbroker group seek %s --topic %s --to %d`.",
+        " they may have arrived while it was stopped. Fix: to read them, stop its members and run `%s`.",
         config.group_id,
         records,
         config.auto_offset_reset,
-        shlex.quote(config.group_id),
-        state.partition,
-        state.log_start_offset,
+        format_command(
+            "group seek",
+            config.group_id,
+            options=["--topic", str(state.partition), "--to", str(state.log_start_offset)],
+        ),
     )

@@ -121,12 +121,12 @@ def check_record(topic: Topic, record: ProducerRecord, nbytes: int, now_ms: int)
         raise make_error(
             ErrorCode.INVALID_TIMESTAMP,
             f"Timestamp {timestamp_ms} is older than message.timestamp.before.max.ms of {topic.name} allows"
-            f" ({topic.timestamp_before_max_ms}). {TIMESTAMP_FIX}, or raise this config with redbroker topic config",
+            f" ({topic.timestamp_before_max_ms}). {TIMESTAMP_FIX}, or raise this config with `redbroker topic config`",
         )
     if timestamp_ms > now_ms + topic.timestamp_after_max_ms:
         raise make_error(
             ErrorCode.INVALID_TIMESTAMP,
             f"Timestamp {timestamp_ms} is later than message.timestamp.after.max.ms of {topic.name} allows"
-            f" ({topic.timestamp_after_max_ms}). {TIMESTAMP_FIX}, or raise this config with redbroker topic config",
+            f" ({topic.timestamp_after_max_ms}). {TIMESTAMP_FIX}, or raise this config with `redbroker topic config`",
         )
     return timestamp_ms

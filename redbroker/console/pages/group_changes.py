@@ -29,6 +29,7 @@ from redbroker.admin.lookups import get_topic
 from redbroker.admin.moments import parse_time_ms
 from redbroker.admin.positions import Position
 from redbroker.admin.reports import catalog
+from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_user
@@ -80,7 +81,7 @@ async def show_seek(request: Request, refused: str = "") -> Response:
         "note": "",
     }
     try:
-        await require_no_streams(cluster, name, f"streams reset {name} --to start")
+        await require_no_streams(cluster, name, format_command("streams reset", name, options=["--to", "start"]))
         await cluster.load_report(catalog.GROUP_REQUIRE_EMPTY, name)
     except UsageError as error:
         page_values["blocked"] = str(error)
@@ -177,7 +178,7 @@ async def move_offsets(request: Request) -> Response:
     form = await read_form(request)
     name = request.query_params.get("name", "")
     user.require_change(Permission.READ_GROUP, name)
-    await require_no_streams(cluster, name, f"streams reset {name} --to start")
+    await require_no_streams(cluster, name, format_command("streams reset", name, options=["--to", "start"]))
     moves = _parse_plan(form.get("plan", ""))
     try:
         await apply_plan(cluster, name, moves, remove_delayed=request.query_params.get("to") == "end")

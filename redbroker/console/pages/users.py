@@ -146,7 +146,7 @@ async def set_password(request: Request, name: str, form: Mapping[str, str], *, 
     `exists` says whether the user must have a password already, or must be new.
     """
     if not get_console(request).access.takes_passwords:
-        raise UsageError("others could read the password on its way; fix: set http_tls, or use redbroker user create")
+        raise UsageError("others could read the password on its way; fix: set http_tls, or use `redbroker user create`")
     password = form.get("password", "")
     mechanisms = [mechanism for mechanism in Mechanism if form.get("mechanism", "") in ("", mechanism.sasl_name)]
     if not mechanisms:

@@ -16,8 +16,8 @@ class Rejection(NamedTuple):
 
 
 FREE_MEMORY_FIX = (
-    "lower retention.ms or use redbroker topic trim, but not for topics of queues, retries or streams, which would lose"
-    " unfinished work"
+    "lower retention.ms or use `redbroker topic trim`, but not for topics of queues, retries or streams, which would"
+    " lose unfinished work"
 )
 """How to free memory."""
 IN_SETTINGS = "in the configuration of Redis, or in the provider's console"
@@ -40,8 +40,8 @@ REJECTIONS = {
     ),
     "replica": Rejection(
         "it is a replica",
-        "name its master in storage_url. If there is none any more: with voters, redbroker cluster status says how to"
-        " continue; otherwise REPLICAOF NO ONE",
+        "name its master in storage_url. If there is none any more: with voters, `redbroker cluster status` says how"
+        " to continue; otherwise REPLICAOF NO ONE",
     ),
     "loading": Rejection("it still loads its data", "wait: its log shows the progress"),
     "cluster": Rejection("cluster_state is not ok", "redis-cli --cluster check"),

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import shlex
 from collections.abc import Collection, Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING
@@ -16,6 +15,7 @@ from typing import TYPE_CHECKING
 import anyio
 import orjson
 
+from redbroker.base.command_lines import format_command
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.engine.scripts import script
@@ -43,7 +43,7 @@ Values = dict[str, dict[str, list[str]]]
 
 def format_set_command(config: str, value: str) -> str:
     """Return the command line that makes this value a rule of the cluster."""
-    return f"redbroker cluster config --set {shlex.quote(f'{config}={value}')}"
+    return format_command("cluster config", options=["--set", f"{config}={value}"])
 
 
 class OwnRules:

@@ -99,7 +99,7 @@ async def newest_status(settings: Settings) -> VoterStatus:
     if errors:
         reasons = "; ".join(f"{voter}: {describe_connection_error(error)}" for voter, error in errors.items())
         raise command_error(f"No voter with a cluster replies ({reasons})", ErrorCode.BROKER_NOT_AVAILABLE)
-    raise command_error("These voters belong to no cluster yet. fix: redbroker cluster init")
+    raise command_error("These voters belong to no cluster yet. fix: create one with `redbroker cluster init`")
 
 
 async def join_cluster(voter: str, status: VoterStatus, cluster_id: str, voter_id: int, access: Access) -> None:

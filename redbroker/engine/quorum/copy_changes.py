@@ -144,7 +144,7 @@ async def _check_can_lead(shard: Shard, copy: str, access: Access) -> None:
     if copy not in shard.in_sync:
         raise command_error(
             f"{copy} is not in sync. fix: wait until redbroker cluster status shows that it is;"
-            " if no copy in sync will ever be back: redbroker cluster elect"
+            " if no copy in sync will ever be back: redbroker cluster elect SHARD HOST:PORT"
         )
     for server in (copy, shard.master):
         run_id = await find_run_id(server, access)

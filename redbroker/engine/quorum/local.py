@@ -28,6 +28,7 @@ from typing import IO, TYPE_CHECKING, cast
 
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.children import build_module_command
+from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode
 from redbroker.engine.quorum.changes import ask_voters, newest_state, parse_voters_target
 from redbroker.engine.quorum.copy_changes import find_run_id, wait_until
@@ -214,9 +215,9 @@ class LocalCluster:
         lock = os.open(self._directory / "cluster.lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         if not lock_file(lock):
             os.close(lock)
+            command = format_command("worker", options=["--port", "0", "--storage", self.url])
             raise _storage_error(
-                f"Another redbroker dev runs the cluster in {self._directory}."
-                f" fix: for a second worker, redbroker worker --port 0 --storage {self.url}"
+                f"Another `redbroker dev` runs the cluster in {self._directory}. fix: for a second worker, {command}"
             )
         try:
             ensure_password(self.password_file)

@@ -153,7 +153,7 @@ def check_server(
                 server,
                 "CONFIG GET is forbidden here (usual for managed Redis)",
                 f"{', '.join(CONFIGS)} could not be checked",
-                "run redbroker doctor as an administrator of Redis, or check them in the provider's console",
+                "run `redbroker doctor` as an administrator of Redis, or check them in the provider's console",
             )
         )
     return sort_risks_first(findings)

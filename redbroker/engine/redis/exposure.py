@@ -159,7 +159,7 @@ def describe_open_server(address: Address) -> Finding:
         str(address),
         "Redis accepts clients without a password",
         "each machine that can connect can read, change and delete all records",
-        "redbroker doctor --redis-acl worker prints a user for RedBroker; then: ACL SETUSER default off",
+        "`redbroker doctor --redis-acl worker` prints a user for RedBroker; then: ACL SETUSER default off",
     )
 
 
@@ -207,7 +207,7 @@ async def _check_unneeded_permissions(storage: RedisStorage, settings: Settings)
                     server,
                     f"the Redis user of RedBroker may also run {', '.join(allowed)}",
                     "a process that knows its password can read and delete other data, too",
-                    "redbroker doctor --redis-acl worker prints the permissions that are enough",
+                    "`redbroker doctor --redis-acl worker` prints the permissions that are enough",
                 )
             )
     return findings

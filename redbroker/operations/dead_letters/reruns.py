@@ -72,8 +72,10 @@ async def _find_direct_route(cluster: Cluster, group: str, source: str) -> Route
         return Route(group, source, refusal="it names no group")
     if not cluster.caller.sees_group(group):
         return Route(group, source, refusal=f"you do not have the permission Describe Group on {group}")
+    if not cluster.caller.sees_topic(source):
+        return Route(group, source, refusal=f"you do not have the permission Describe Topic on {source}")
     try:
-        if not cluster.caller.sees_topic(source) or await cluster.find_topic(source) is None:
+        if await cluster.find_topic(source) is None:
             return Route(group, source, refusal=f"there is no topic {source}")
         report = await cluster.load_report(catalog.GROUP_RERUN_TOPICS, group, topic=source)
         if report["refusal"]:

@@ -85,7 +85,7 @@ def check_permissions(settings: Settings, listeners: Sequence[Listener]) -> Iter
             server=f"listener {login_listeners[0].name}",
             sentence="clients log in, but acls is false",
             loses="each user may do everything",
-            fix="remove the setting acls, and add permissions with redbroker acl add",
+            fix="remove the setting acls, and add permissions with `redbroker acl add`",
         )
     elif settings.allow_everyone_if_no_acl_found and (login_listeners or settings.acls):
         affected_listeners = login_listeners or listeners
@@ -95,7 +95,7 @@ def check_permissions(settings: Settings, listeners: Sequence[Listener]) -> Iter
             sentence="allow_everyone_if_no_acl_found is true",
             loses="each user may read, change and delete all topics and groups without ACLs, and use their"
             " transactional ids",
-            fix="add the permissions that users need with redbroker acl add, then remove this setting",
+            fix="add the permissions that users need with `redbroker acl add`, then remove this setting",
         )
 
 

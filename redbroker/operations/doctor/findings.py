@@ -209,5 +209,5 @@ def describe_acks_all(durability: Durability) -> str:
     if not durability.waits_for_all or copies == 1:
         awaited_copies = str(durability)
         return f"waits for {awaited_copies}{advice}"
-    voters_advice = "With voters, they continue without this risk (redbroker cluster)"  # "they" are the writes
+    voters_advice = "With voters, they continue without this risk (see `redbroker cluster`)"  # "they" are the writes
     return f"waits for all copies{advice}. {voters_advice}; managed Redis does not allow voters"

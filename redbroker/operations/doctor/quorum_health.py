@@ -61,7 +61,7 @@ def assess_health(overview: Overview) -> Health:
 
     sentence = f"all is well: {len(copies)} copies in sync, {format_count(voter_count, 'voter')}"
     if state.elections_by_redis:
-        sentence += ". Redis still selects the masters: `redbroker cluster adopt --finish`"
+        sentence += ". Redis still selects the masters: `redbroker cluster adopt URL --voters VOTERS --finish`"
     return Health(WELL, sentence)
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -12,6 +11,7 @@ from redbroker.admin.lookups import quote_name
 from redbroker.admin.renames import describe_rename, load_visible_renames
 from redbroker.admin.reports import catalog
 from redbroker.app.renaming.retry_plan import RetryMove, count_unread, plan_moves, require_access
+from redbroker.base.command_lines import format_command
 from redbroker.base.errors import UsageError
 from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.errors import check_group_id
@@ -99,7 +99,7 @@ async def _require_not_renamed(cluster: Cluster, old: str, new: str) -> None:
     """Raise if another group than `new` continues the work of `old`. It would lose what it has inherited."""
     for rename in await load_visible_renames(cluster):
         if rename["old"] == old and rename["new"] != new:
-            command = shlex.join(["redbroker", "group", "rename", rename["new"] or "ITS_NAME", new])
+            command = format_command("group rename", rename["new"] or "ITS_NAME", new)
             raise UsageError(f"{describe_rename(old, rename['new'])} Fix: rename that group: {command}")
 
 

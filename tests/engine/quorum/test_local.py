@@ -32,7 +32,7 @@ async def test_a_cluster_that_runs_is_not_started_again(tmp_path: Path) -> None:
     cluster = LocalCluster(tmp_path, 3)
     with (tmp_path / "cluster.lock").open("w") as lock:
         assert lock_file(lock.fileno())
-        with pytest.raises(StorageError, match="Another redbroker dev runs the cluster"):
+        with pytest.raises(StorageError, match="Another `redbroker dev` runs the cluster"):
             async with cluster.running(Settings(storage_url=cluster.url)):
                 pass
     assert not any(process.is_running for process in (*cluster.copies, *cluster.voters))
