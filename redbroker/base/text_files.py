@@ -9,6 +9,8 @@ from typing import Any
 
 BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 """Byte order marks, and the encoding of the text after them."""
+CONTROL_BYTES = re.compile(rb"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
+"""Bytes that no text contains. Coloured log lines contain ESC, and some text files form feeds."""
 QUOTES = ('""', "''", "“”", "„“", "””", "‘’", "’’", "«»")
 DEEPLY_DOTTED_KEY = r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){40}"""
 """A name in TOML with very many parts. `tomllib` needs time and memory by the square of their number."""

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import re
 import shlex
-import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -19,7 +16,6 @@ from redbroker.admin.moments import format_time
 from redbroker.admin.renames import load_visible_renames
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import escape_controls, report_error, to_string_or_base64
-from redbroker.base.text_files import to_utf8
 from redbroker.base.types import format_record_position
 from redbroker.base.units import format_count
 from redbroker.cli import dlq_dismiss
@@ -34,6 +30,7 @@ from redbroker.cli.dlq_shared import (
     report_findings,
     require_dead_letters,
 )
+from redbroker.cli.dlq_value import UncheckedOption, load_correction
 from redbroker.cli.output import make_console, print_json, print_rows, show_progress
 from redbroker.cli.running import load_cluster_settings, run
 from redbroker.cli.shared import (
@@ -60,9 +57,6 @@ if TYPE_CHECKING:
 UNREAD_NAMES_MAX = 5
 
 app = typer.Typer(no_args_is_help=True, help="Show dead letters, and retry, resend or dismiss them.")
-
-VALUE_BYTES_MAX = 32 << 20
-"""The size of a producer's buffer."""
 
 
 @app.command("list")
@@ -241,18 +235,6 @@ def _decode_or_null(data: bytes | None) -> str:
     return "NULL" if data is None else bytes(data).decode(errors="replace")
 
 
-def _read_value(file: Path) -> bytes:
-    """Read a corrected value from a file, or from standard input for `-`. Raises `UsageError` if it is too large.
-
-    This removes what editors add: the byte order mark, and one line end at the end.
-    """
-    with nullcontext(sys.stdin.buffer) if str(file) == "-" else file.open("rb") as source:
-        content = source.read(VALUE_BYTES_MAX + 1)
-    if len(content) > VALUE_BYTES_MAX:
-        raise UsageError(f"{file} has more than {VALUE_BYTES_MAX:,} bytes, which is too much for a record")
-    return re.sub(rb"\r?\n\Z", b"", to_utf8(content))
-
-
 Positions = Annotated[
     list[str] | None,
     typer.Argument(metavar="PARTITION:OFFSET", help="The dead letters to send, also dismissed or resent ones."),
@@ -266,7 +248,8 @@ ValueOption = Annotated[
         exists=True,
         dir_okay=False,
         allow_dash=True,
-        help="Send one dead letter with the corrected value in this file; - is standard input.",
+        help="Send one dead letter with the corrected value in this file; - is standard input."
+        " It must have the format of the topic. For a schema, give it as JSON.",
     ),
 ]
 
@@ -277,6 +260,7 @@ def retry(
     positions: Positions = None,
     send_all: AllOption = False,
     value: ValueOption = None,
+    unchecked: UncheckedOption = False,
     force: ForceOption = False,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
@@ -301,6 +285,7 @@ def retry(
         only_failed_group=True,
         is_retry=True,
         value=value,
+        unchecked=unchecked,
         force=force,
         storage=storage,
         output=output,
@@ -319,6 +304,7 @@ def resend(
         typer.Option("--only-failed-group", help="Send each one only to the group that failed on it."),
     ] = False,
     value: ValueOption = None,
+    unchecked: UncheckedOption = False,
     force: ForceOption = False,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
@@ -342,6 +328,7 @@ def resend(
         only_failed_group=only_failed_group,
         is_retry=False,
         value=value,
+        unchecked=unchecked,
         force=force,
         storage=storage,
         output=output,
@@ -358,6 +345,7 @@ def _send_back(
     only_failed_group: bool,
     is_retry: bool,
     value: Path | None,
+    unchecked: bool,
     force: bool,
     storage: str | None,
     output: Format,
@@ -370,10 +358,13 @@ def _send_back(
         raise UsageError("name dead letters as PARTITION:OFFSET, or choose all with --all")
     if value is not None and len(chosen_positions) != 1:
         raise UsageError("--value corrects one dead letter: name it as PARTITION:OFFSET")
-    corrected = None if value is None else _read_value(value)
-    if corrected == b"":
-        print(f"warning: {value} is empty, perhaps because a command before this one failed.", file=sys.stderr)
+    if unchecked and value is None:
+        raise UsageError("--unchecked is for a corrected value: add --value FILE")
     settings = load_cluster_settings(storage)
+    corrected = None
+    if value is not None:
+        [position] = chosen_positions
+        corrected = load_correction(settings, name, position, value, is_checked=not unchecked)
 
     from redbroker.operations.dead_letters.resending import Selection
     from redbroker.operations.repeats import Findings, check_resend
@@ -389,7 +380,7 @@ def _send_back(
 
     def propose_resend(left_positions: list[tuple[int, int]]) -> None:
         if is_retry and left_positions:
-            print_note(escape_controls(_describe_resend_to_all(name, left_positions, value)))
+            print_note(escape_controls(_describe_resend_to_all(name, left_positions, value, unchecked)))
 
     async def check_selected(cluster: Cluster) -> Findings:
         topic = await find_topic(cluster, name)
@@ -402,11 +393,13 @@ def _send_back(
     confirm_and_resend(settings, name, selection, output=output, yes=yes, dry_run=dry_run, on_no_route=propose_resend)
 
 
-def _describe_resend_to_all(name: str, positions: list[tuple[int, int]], value: Path | None) -> str:
+def _describe_resend_to_all(name: str, positions: list[tuple[int, int]], value: Path | None, unchecked: bool) -> str:
     """Return a sentence with the command that sends these dead letters to their topics."""
     words = ["redbroker", "dlq", "resend", name, *(f"{partition}:{offset}" for partition, offset in sorted(positions))]
     if value is not None:
         words += ["--value", str(value)]
+    if unchecked:
+        words.append("--unchecked")
     return f"To send to all groups, also to those that have handled a record already, run `{shlex.join(words)}`."
 
 

@@ -13,6 +13,8 @@ from typing import Literal
 
 import orjson
 
+from redbroker.base.text_files import CONTROL_BYTES
+
 PREVIEW_CHARS = 160
 TEXT_CHARS = 256 * 1024
 """The longest text on a page. Browsers become slow with much more; the download has all bytes."""
@@ -22,8 +24,6 @@ INDENTS_MAX = 40
 """Deeper levels are not indented further, so that deep JSON does not become a page of spaces."""
 DUMP_ROW_BYTES = 16
 
-CONTROL_BYTES = re.compile(rb"[\x00-\x08\x0e-\x1a\x1c-\x1f]")
-"""Bytes that no text contains. Coloured log lines contain ESC, and some text files form feeds."""
 INVISIBLE = re.compile(
     "[\x00-\x08\x0b-\x1f\x7f-\x9f\xad\u034f\u061c\u115f\u1160\u17b4\u17b5\u180b-\u180e\u200b-\u200f\u2028-\u202e"
     "\u2060-\u206f\u3164\ufeff\uffa0\ufff0-\ufffb\ufffe\uffff\U000e0000-\U000e0fff]"

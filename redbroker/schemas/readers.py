@@ -76,7 +76,7 @@ class ReaderCache:
         Raises `UnavailableError` if the registry fails, may not have the id yet, or has lost schemas that it had.
         """
         prefix = read_id_prefix(data)
-        schema_id = _parse_id(prefix)
+        schema_id = parse_id(prefix)
         try:
             self._readers[prefix] = await self._registry.run_in_thread(lambda: self._fetch_reader(schema_id))
         except RejectedError as error:  # the registry does not know the id
@@ -115,7 +115,7 @@ class ReaderCache:
             raise ValueError("it does not begin with the magic byte 0 and a schema id")
         failure = self._failures.get(prefix)
         reason = "is not loaded" if failure is None else failure.reason
-        raise ValueError(f"its schema {_parse_id(prefix)} {reason}")
+        raise ValueError(f"its schema {parse_id(prefix)} {reason}")
 
     def _check_registry_has_any(self, loaded_prefixes: list[bytes]) -> None:
         """Raise `UnavailableError` if the registry has none of these schemas, which it has returned before. It blocks.
@@ -125,7 +125,7 @@ class ReaderCache:
         """
         for prefix in loaded_prefixes:
             with contextlib.suppress(RejectedError):
-                self._registry.fetch_schema(_parse_id(prefix), self._subject)
+                self._registry.fetch_schema(parse_id(prefix), self._subject)
                 return
         raise self._registry.make_unavailable_error("it has lost schemas that it had. Fix: restore them")
 
@@ -163,7 +163,7 @@ class ReaderCache:
         raise UnreadableError(f"The schema {schema_id} of the registry {self._registry.name} cannot be used ({reason})")
 
 
-def _parse_id(prefix: bytes) -> int | str:
+def parse_id(prefix: bytes) -> int | str:
     """Return the schema id after the magic byte: a number if this byte is 0, and else a GUID."""
     if prefix[0] == ID_MAGIC:
         return int.from_bytes(prefix[1:])

@@ -188,6 +188,8 @@ class Responses(BaseHTTPRequestHandler):
                     return 200, schema.to_dict()
                 case ["subjects", _, "versions"]:
                     return 200, {"id": registered(client, subject, Schema.from_dict(json.loads(body)))}
+                case ["subjects", _, "versions", "latest"]:
+                    return 200, client.get_latest_version(subject).to_dict()
                 case ["subjects", _, "versions", version]:
                     return 200, client.get_version(subject, int(version)).to_dict()
                 case ["subjects", _]:

@@ -13,11 +13,12 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.retry_topics import USUAL_DEAD_LETTER_TOPIC
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user, load_topic
+from redbroker.console.pages.correcting import build_correction_form
 from redbroker.console.pages.message import HEADERS_MAX
 from redbroker.console.pages.trace import build_key_trace_url
 from redbroker.console.previewing import PreviewCluster
 from redbroker.console.rendering import render_page
-from redbroker.console.values import TEXT_CHARS, display_bytes, indent_json
+from redbroker.console.values import display_bytes
 from redbroker.operations.dead_letters.letters import (
     DeadLetter,
     count_by_state,
@@ -34,6 +35,8 @@ from redbroker.operations.dead_letters.retries import find_waiting_retries
 from redbroker.operations.repeats import Findings, check_resend
 
 if TYPE_CHECKING:
+    from collections.abc import Mapping
+
     from starlette.requests import Request
     from starlette.responses import Response
 
@@ -50,7 +53,6 @@ RECENT_MAX = 1_000
 RECENT_S = 1.5
 ROWS = 50
 CAUSES_MAX = 20
-EDITABLE_BYTES = 256 * 1024
 
 
 async def show_dead_letter_topics(request: Request) -> Response:
@@ -189,12 +191,18 @@ async def show_dead_letter(request: Request) -> Response:
 
 
 async def render_dead_letter(
-    request: Request, topic: Topic, partition: int, offset: int, *, fault: str = "", typed: str = ""
+    request: Request,
+    topic: Topic,
+    partition: int,
+    offset: int,
+    *,
+    fault: str = "",
+    rejected: Mapping[str, str] | None = None,
 ) -> Response:
     """Return the page of a dead letter. Raise `KafkaError` if there is none at this offset.
 
     The page has a form to resend the dead letter with a corrected value. If such a value was just rejected, `fault` is
-    the error message, and `typed` is what the user has entered, which the form shows again.
+    the error message, and `rejected` has the fields that the user has entered, which the form shows again.
     """
     console = get_console(request)
     user = get_user(request)
@@ -235,24 +243,10 @@ async def render_dead_letter(
         trace_url=build_key_trace_url(key),
         value=console.decode_for_display(dead_letter.record, "value"),
         fault=fault,
-        editable=typed if fault else _format_for_editing(dead_letter.record.value),
+        correction=await build_correction_form(request, dead_letter, rejected) if may_change else None,
         headers=[(name, display_bytes(value)) for name, value in dead_letter.headers[:HEADERS_MAX]],
         may_resend=may_change and user.allows(Permission.WRITE_TOPIC, origin.topic),
     )
-
-
-def _format_for_editing(value: bytes | None) -> str | None:
-    """Return the value as a string that a person can edit, with JSON indented; None if it is binary or too long."""
-    kind = display_bytes(value).kind
-    if value is None or len(value) > EDITABLE_BYTES or kind not in ("json", "text"):
-        return None
-    text = value.decode()
-    if kind == "text":
-        return text
-    indented_text = indent_json(text)
-    is_cut = len(indented_text) > TEXT_CHARS
-    # `indent_json` cuts long output. An incomplete value must not be edited and sent, so keep the original then.
-    return text if is_cut else indented_text
 
 
 def format_offsets(offsets: dict[int, int]) -> str:

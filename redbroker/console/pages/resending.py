@@ -18,13 +18,13 @@ from redbroker.base.errors import UsageError
 from redbroker.console.access import Permission
 from redbroker.console.context import get_console, get_user, load_topic
 from redbroker.console.forms import read_form
+from redbroker.console.pages.correcting import CORRECTION_FIELDS, parse_correction
 from redbroker.console.pages.dead_letters import (
     format_offsets,
     parse_offsets,
     read_open_dead_letters,
     render_dead_letter,
 )
-from redbroker.console.pages.produce import parse_bytes
 from redbroker.console.pages.trace import build_key_trace_url
 from redbroker.console.previewing import PreviewCluster
 from redbroker.console.rendering import render_page
@@ -128,8 +128,9 @@ async def resend_dead_letters(request: Request) -> Response:
     force                    does so also if that group then handles a message twice
     shown                    limits the targets to those that the preview has counted
     value                    replaces the value of a single dead letter
-    value_as                 `json` validates that value, because an app without a dead-letter topic stops at a value
-                             that it cannot read
+    value_as                 `base64` if that value is given in Base64
+    breaks                   `crlf` keeps the line ends that the browser sends
+    unchecked                sends that value without checking or encoding it
     first                    the offsets at which the first request began, for the progress bar
     sent, left               how many the earlier requests have sent (by topic) and skipped (by reason)
     groups                   how many they have sent to only one group (by group)
@@ -143,11 +144,10 @@ async def resend_dead_letters(request: Request) -> Response:
     if "value" in form and len(selected_offsets) != 1:
         raise UsageError(NO_DEAD_LETTER)
     try:
-        corrected = _parse_corrected_value(form)
+        corrected = await _parse_corrected_value(request, topic, selected_offsets, form)
     except UsageError as error:
-        typed = form["value"].replace("\r\n", "\n")
         [(partition, offset)] = selected_offsets
-        return await render_dead_letter(request, topic, partition, offset, fault=str(error), typed=typed)
+        return await render_dead_letter(request, topic, partition, offset, fault=str(error), rejected=form)
     starts, ends = await resolve_remaining_span(console, topic, form, selected_offsets)
     sent_by_topic = parse_counts(form.get("sent", ""))
     skipped_by_reason = parse_counts(form.get("left", ""))
@@ -207,7 +207,7 @@ async def resend_dead_letters(request: Request) -> Response:
         "merged": orjson.dumps(merged).decode(),
         "notes": orjson.dumps(notes).decode(),
     }
-    next_form |= {field: form[field] for field in ("value", "shown", "only_failed_group") if field in form}
+    next_form |= {field: form[field] for field in (*CORRECTION_FIELDS, "shown", "only_failed_group") if field in form}
     return render_page(
         request,
         "dead_letters/resending.html",
@@ -278,16 +278,16 @@ async def _build_queue_refusal(console: Console, topic: Topic) -> Callable[[str]
     return partial(explain_outside_queue, queue, await list_redrive_targets(console.cluster, queue))
 
 
-def _parse_corrected_value(form: Mapping[str, str]) -> bytes | None:
-    """Return the corrected value in the form, or None if it has none. Raise `UsageError` if it is invalid.
-
-    Browsers send each line break of a text field as CR LF. That becomes LF, unless the original value had CR LF.
-    """
+async def _parse_corrected_value(
+    request: Request, topic: Topic, positions: set[tuple[int, int]], form: Mapping[str, str]
+) -> bytes | None:
+    """Return the corrected value, or None if the form has none or its dead letter is gone. `UsageError` if invalid."""
     if "value" not in form:
         return None
-    if form.get("breaks") == "crlf":
-        return form["value"].encode()
-    return parse_bytes(form["value"], form.get("value_as", "text"), "value")
+    cluster = get_console(request).cluster
+    span = await resolve_span(cluster, topic, positions)
+    dead_letters = [dead_letter async for dead_letter in read_dead_letters(cluster, topic, span)]
+    return await parse_correction(request, dead_letters[0], form) if dead_letters else None
 
 
 def parse_counts(counts_json: str) -> Counter[str]:

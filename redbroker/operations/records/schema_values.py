@@ -1,6 +1,6 @@
-"""Shows keys and values that have a schema as JSON, for commands and the console.
+"""Shows keys and values that have a schema as JSON, for commands and the console, and encodes such JSON again.
 
-If that is not possible, they stay bytes. So nothing here raises, and nothing waits for long.
+What cannot be shown as JSON stays bytes. So only `encode` raises, and nothing waits for long.
 """
 
 from __future__ import annotations
@@ -11,10 +11,10 @@ import math
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.value_limits import check_json
-from redbroker.wire.schema_ids import DataWithHeaderId, prepend_header_id, read_id_prefix
+from redbroker.wire.schema_ids import ID_MAGIC, DataWithHeaderId, prepend_header_id, read_id_prefix
 
 if TYPE_CHECKING:
     from redbroker.schemas.readers import ReaderCache
@@ -30,6 +30,8 @@ UNKNOWN_IDS_MAX = 10
 """After so many ids without a usable schema, one `load` ends. Other binary data can begin with a zero, too."""
 NAME_CHARS_MAX = 32_000_000
 """The most characters that names of fields and enums may add to a value. One byte can stand for thousands of them."""
+FIRST_MESSAGE = b"\0"
+"""The path of the first message of a .proto file."""
 PARTS = ("key", "value")
 FORMAT_NAMES = {"AVRO": "Avro", "PROTOBUF": "Protobuf", "JSON": "JSON Schema"}
 
@@ -40,6 +42,20 @@ class Decoded(NamedTuple):
     format: str
     json: bytes
     text: bytes
+
+
+class SchemaFrame(NamedTuple):
+    """What names the schema of an encoded value."""
+
+    id_prefix: bytes
+    """The magic byte and the schema id."""
+    message_path: bytes = b""
+    """For Protobuf: the indexes that select a message of the file."""
+    is_in_header: bool = False
+
+    def move_into_value(self) -> SchemaFrame | None:
+        """Return this frame for a record without the header. None for a GUID, which only a header can hold."""
+        return self._replace(is_in_header=False) if self.id_prefix[0] == ID_MAGIC else None
 
 
 class SchemaValues:
@@ -59,13 +75,18 @@ class SchemaValues:
             from redbroker.schemas.registry import Registry
 
             registry = Registry(settings.schema_registry_url, settings.schema_registry_timeout_ms / 1000)
-            self._registry_name = registry.name
+            self._registry = registry
             self._readers = ReaderCache(registry, _build_reader, now_s)
 
     @property
     def is_on(self) -> bool:
         """Whether there is a registry."""
         return self._readers is not None
+
+    @property
+    def problem(self) -> str:
+        """A sentence about what went wrong in the last loading, or an empty string."""
+        return self._problem
 
     def import_formats(self) -> None:
         """Import the libraries that `load` needs, if there is a registry.
@@ -99,7 +120,7 @@ class SchemaValues:
             timeout_s = None if deadline_s is None else deadline_s - time.monotonic()
             await asyncio.wait([self._loading], timeout=timeout_s)
             if not self._loading.done():
-                return f"The schema registry {self._registry_name} has not responded yet."
+                return f"The schema registry {self._registry.name} has not responded yet."
             if loads_own_schemas:
                 break
         return self._problem
@@ -125,6 +146,58 @@ class SchemaValues:
         """Return the `part` "key" or "value" as people read it, or its original bytes if it cannot be decoded."""
         decoded = self.decode(record, part)
         return getattr(record, part) if decoded is None else decoded.text
+
+    def find_frame(self, record: Record) -> SchemaFrame | None:
+        """Return the frame of a record's value, or None if the value cannot be decoded with a loaded schema."""
+        decoded = self.decode(record, "value")
+        data = _get_data_with_id(record, "value")
+        if decoded is None or data is None:
+            return None
+        from redbroker.schemas.protobuf_files import read_path
+
+        id_prefix = read_id_prefix(data)
+        rest = data[len(id_prefix) :]
+        path_size = read_path(rest)[1] if decoded.format == FORMAT_NAMES["PROTOBUF"] else 0
+        return SchemaFrame(id_prefix, rest[:path_size], is_in_header=isinstance(data, DataWithHeaderId))
+
+    async def fetch_topic_frame(
+        self, topic_name: str, like: SchemaFrame | None, within_s: float | None
+    ) -> SchemaFrame | None:
+        """Return the frame for the newest schema of the subject `TOPIC-value`, or None if that is not available.
+
+        For Protobuf, this selects the same message as `like`, or else the first of the file.
+        """
+        if self._readers is None or self._now_s() - self._failed_at_s <= BACKOFF_S:
+            return None
+        from redbroker.schemas.registry import RejectedError, UnavailableError
+
+        def fetch_latest() -> Any:
+            return self._registry.send_request(lambda client: client.get_latest_version(f"{topic_name}-value"))
+
+        try:
+            latest = await asyncio.wait_for(self._registry.run_in_thread(fetch_latest), within_s)
+        except (RejectedError, TimeoutError):  # the registry rejects an unknown subject
+            return None
+        except UnavailableError as error:
+            self._problem = f"{error}."
+            self._failed_at_s = self._now_s()
+            return None
+        id_prefix = bytes([ID_MAGIC]) + int(latest.schema_id).to_bytes(4)
+        if latest.schema.schema_type != "PROTOBUF":
+            return SchemaFrame(id_prefix)
+        return SchemaFrame(id_prefix, like.message_path if like and like.message_path else FIRST_MESSAGE)
+
+    async def encode(self, frame: SchemaFrame, json: bytes) -> bytes:
+        """Encode JSON, as `decode` returns it, to a value with this frame. Raises ValueError if that fails."""
+        from redbroker.schemas.from_json import encode_json
+        from redbroker.schemas.readers import parse_id
+
+        try:
+            schema = await self._registry.run_in_thread(lambda: self._registry.fetch_schema(parse_id(frame.id_prefix)))
+            data = await asyncio.to_thread(encode_json, schema, json, frame.message_path)
+        except Exception as error:  # the libraries of the formats raise errors of many classes
+            raise ValueError(str(error)) from error
+        return data if frame.is_in_header else frame.id_prefix + frame.message_path + data
 
     async def _load_schemas(self, readers: ReaderCache, missing_ids: Counter[DataWithHeaderId]) -> None:
         """Request these schemas, the most frequent first, until `UNKNOWN_IDS_MAX` of them were unknown or unusable.

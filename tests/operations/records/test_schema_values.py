@@ -146,7 +146,7 @@ def test_the_console_shows_json(valkey: Server, monkeypatch: pytest.MonkeyPatch)
         assert "&lt;b&gt;" in site.get("/topics/orders/messages/0/0").text
         assert "Value binary" in site.text("/topics/orders/messages/0/4")
         assert site.get("/topics/orders/messages/0/2/value").content[5:] == VALUES[2].encode()
-        assert "Correct the value" not in site.text("/dead-letters/dead/0/2")  # that would drop the id
+        assert "encoded with its schema" in site.text("/dead-letters/dead/0/2")
     with running_console(valkey.url) as site:  # it knows no schema yet
         for search, offset in {"id&q=1": 0, "total.cents&q=7": 1, "state&q=paid": 1, "id&q=3": 2}.items():
             page = site.get(f"/topics/orders?by=field&field={search}").text

@@ -1,0 +1,102 @@
+"""The form in which a user corrects the value of a dead letter."""
+
+from __future__ import annotations
+
+import base64
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.base.errors import UsageError
+from redbroker.console.context import SCHEMAS_S, get_console
+from redbroker.console.pages.produce import parse_bytes
+from redbroker.console.previewing import PreviewCluster
+from redbroker.console.values import TEXT_CHARS, display_bytes, indent_json
+from redbroker.operations.dead_letters.corrections import UnreadableValueError, encode_correction
+from redbroker.operations.dead_letters.value_formats import ValueFormat, find_value_format, is_text
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from starlette.requests import Request
+
+    from redbroker.operations.dead_letters.letters import DeadLetter
+
+EDITABLE_BYTES = 256 * 1024
+CORRECTION_FIELDS = ("value", "value_as", "breaks", "unchecked")
+HINTS = {
+    "json": "The value must be JSON.",
+    "text": "The value must be text.",
+    "binary": "The value is sent byte for byte.",
+    "schema": "Write the value as JSON. It is checked and encoded with its schema.",
+}
+
+
+class CorrectionForm(NamedTuple):
+    """What the form shows."""
+
+    text: str
+    hint: str
+    is_base64: bool = False
+    has_crlf: bool = False
+    is_unchecked: bool = False
+
+
+async def build_correction_form(
+    request: Request, dead_letter: DeadLetter, rejected: Mapping[str, str] | None
+) -> CorrectionForm | None:
+    """Return the form with a dead letter's value, or with the fields that were just `rejected`.
+
+    Return None if the value is null or too long to edit.
+    """
+    value = dead_letter.record.value
+    if value is None or len(value) > EDITABLE_BYTES:
+        return None
+    value_format = await _find_format(request, dead_letter)
+    hint = HINTS[value_format.kind]
+    if rejected is not None:
+        return CorrectionForm(
+            rejected["value"].replace("\r\n", "\n"),
+            hint,
+            is_base64=rejected.get("value_as") == "base64",
+            has_crlf=rejected.get("breaks") == "crlf",
+            is_unchecked="unchecked" in rejected,
+        )
+    if decoded := get_console(request).schemas.decode(dead_letter.record, "value"):
+        value = decoded.json
+    elif value_format.kind == "binary" or not is_text(value):
+        return CorrectionForm(base64.b64encode(value).decode(), hint, is_base64=True)
+    text = value.decode()
+    if value_format.kind != "text" and display_bytes(value).kind == "json":
+        indented_text = indent_json(text)
+        if len(indented_text) <= TEXT_CHARS:  # longer output is cut, and must not be edited and sent
+            text = indented_text
+    return CorrectionForm(text, hint, has_crlf="\r\n" in text)
+
+
+async def parse_correction(request: Request, dead_letter: DeadLetter, form: Mapping[str, str]) -> bytes:
+    """Return the corrected value in a form, encoded for the dead letter. Raise `UsageError` if it is unreadable.
+
+    Browsers send each line break of a text field as CR LF. That becomes LF, unless the original value had CR LF.
+    """
+    input_format = form.get("value_as", "text")
+    if form.get("breaks") == "crlf" and input_format != "base64":
+        content = form["value"].encode()
+    else:
+        content = parse_bytes(form["value"], input_format, "value")
+    try:
+        return await encode_correction(
+            get_console(request).schemas,
+            dead_letter.record,
+            await _find_format(request, dead_letter),
+            content,
+            is_file=False,
+            is_checked="unchecked" not in form,
+        )
+    except UnreadableValueError as error:
+        raise UsageError(f"{error} Nothing was sent.") from None
+
+
+async def _find_format(request: Request, dead_letter: DeadLetter) -> ValueFormat:
+    cluster = PreviewCluster(request)
+    is_shown = request.method == "GET"  # a page must not hang, but a correction needs its schema
+    within_s = SCHEMAS_S if is_shown else None
+    return await find_value_format(cluster, get_console(request).schemas, dead_letter, cluster.may_read, within_s)
