@@ -61,6 +61,7 @@ _CREDENTIALS = {
 _ENDPOINT = re.compile(r"AWS_ENDPOINT|AZURE_(STORAGE_)?ENDPOINT")
 _NO_BUCKET = re.compile(r"NoSuchBucket|ContainerNotFound|bucket does not exist", re.IGNORECASE)
 _NO_CREDENTIALS = re.compile(r"//169\.254\.|//metadata\.")
+_BAD_CERTIFICATE = re.compile(r"InvalidCertificate\((?:\s*Other\(\s*OtherError\()?\s*(\w+)")
 _REFUSED = re.compile(r"status code: 4(?!04|08|16|29)\d\d|os error (1|13|20|30)\)")
 """Responses that repeating does not change: client errors, and files that may not be written."""
 
@@ -79,6 +80,7 @@ class Bucket:
         self._scheme = parts.scheme
         self._folder = Path(unquote(parts.path)) if parts.scheme == "file" else None
         self._stores: tuple[ObjectStore, ObjectStore] | None = None
+        self._ca_bundle_problem = ""
         if parts.username or parts.password or parts.query or parts.fragment:
             raise _build_url_error(
                 "tier_url has more than a bucket and a folder. fix: put credentials into the environment"
@@ -221,6 +223,21 @@ class Bucket:
         return store, store
 
     def _open_cloud_stores(self) -> tuple[ObjectStore, ObjectStore]:
+        """Return the stores of a cloud bucket. For S3, they trust the CAs in AWS_CA_BUNDLE besides the system's."""
+        from obstore.exceptions import BaseError
+
+        ca_bundle = os.environ.get("AWS_CA_BUNDLE")
+        if self._scheme == "s3" and ca_bundle:
+            # The variable may be meant for other programs. So a bad file matters only if the system's CAs do not do.
+            try:
+                return self._build_cloud_stores({"root_certificate": Path(ca_bundle).expanduser().read_bytes()})
+            except OSError as error:
+                self._ca_bundle_problem = f"AWS_CA_BUNDLE={ca_bundle} cannot be read: {error.strerror}"
+            except (BaseError, ValueError):
+                self._ca_bundle_problem = f"AWS_CA_BUNDLE={ca_bundle} is no valid PEM file of certificates"
+        return self._build_cloud_stores({})
+
+    def _build_cloud_stores(self, tls_options: ClientConfig) -> tuple[ObjectStore, ObjectStore]:
         """Return the store for reads and the one for uploads of a cloud bucket. They have different timeouts."""
         from obstore.store import from_url
 
@@ -229,6 +246,7 @@ class Bucket:
             if not value.startswith(("http://", "https://")):
                 raise _build_setup_error(f"{name} is no URL. fix: begin it with https://")
         client_options: ClientConfig = {
+            **tls_options,
             "allow_http": any(value.startswith("http://") for value in endpoints.values()),
             "connect_timeout": timedelta(seconds=SILENCE_S),
             "timeout": timedelta(seconds=TIMEOUT_S),
@@ -267,14 +285,29 @@ class Bucket:
         credentials = _CREDENTIALS.get(self._scheme)
         if credentials and _NO_CREDENTIALS.search(message):
             return _build_setup_error(f"There are no credentials for {self.url}. fix: set {credentials}")
+        server = ""
+        if not self._folder:
+            server = "".join(f" at {name}={value}" for name, value in os.environ.items() if _ENDPOINT.match(name))
+        if bad_certificate := _BAD_CERTIFICATE.search(message):
+            explanation = self._explain_certificate(bad_certificate[1])
+            return _build_setup_error(f"The certificate of {self.url}{server} {explanation}")
         if not _REFUSED.search(message):
-            server = ""
-            if not self._folder:
-                server = "".join(f" at {name}={value}" for name, value in os.environ.items() if _ENDPOINT.match(name))
             return KafkaError(ErrorCode.KAFKA_STORAGE_ERROR, f"{self.url} failed{server}: {_extract_reason(message)}.")
         fix = f"check {credentials}, and allow" if credentials else "allow"
         fix += " reading, writing, listing and deleting"
         return _build_setup_error(f"{self.url} refused a request: {_extract_reason(message)}. fix: {fix}")
+
+    def _explain_certificate(self, reason: str) -> str:
+        """Return what is wrong with the server's certificate, and the fix. `reason` is from the TLS library."""
+        if reason.startswith("NotValidForName"):
+            return "is for another host name. fix: use a name from the certificate in the server's address"
+        if reason.startswith(("Expired", "NotValidYet")):
+            return "has expired, or is not valid yet. fix: renew it, or correct the clock of this machine"
+        if reason not in ("UnknownIssuer", "BadSignature"):
+            return f"is not valid ({reason}). fix: give the server a certificate that a CA has issued for it"
+        problem = f", and {self._ca_bundle_problem}" if self._ca_bundle_problem else ""
+        variable = "AWS_CA_BUNDLE" if self._scheme == "s3" else "SSL_CERT_FILE"
+        return f"is not trusted{problem}. fix: set {variable} to a PEM file with the certificate of its CA"
 
 
 def _build_setup_error(message: str) -> StorageError:
@@ -295,8 +328,16 @@ def _extract_reason(error_message: str) -> str:
         return f"{message[1].rstrip('.')} ({code[1]})"
     if "TimedOut" in error_message:
         return f"no answer within {SILENCE_S:g} s"
+    if "InvalidDnsName" in error_message:
+        return "the host name is not valid"
+    if "InvalidContentType" in error_message:
+        return "the server does not use TLS, so its address must begin with http://"
     inner_messages = re.findall(r'(?:message|error): "([^"]+)"', error_message)
-    return inner_messages[-1] if inner_messages else _extract_first_line(error_message).rpartition(" - ")[2]
+    if inner_messages:
+        return inner_messages[-1]
+    if "IncompleteMessage" in error_message or "UnexpectedEof" in error_message:
+        return "the server closed the connection"
+    return _extract_first_line(error_message).rpartition(" - ")[2]
 
 
 def _extract_first_line(error_message: str) -> str:
