@@ -25,10 +25,16 @@ local function is_done(delayed, id)
   return redis.call('ZSCORE', delayed, id)
 end
 
--- Stores the ids of calls that have succeeded, for `is_done`, and removes ids that are older than KEPT_MS.
-local function keep_ids(delayed, ids, now)
+-- Removes up to EXPIRED_MAX ids that are older than KEPT_MS. Returns how many.
+local function delete_expired_ids(delayed, now)
   local expired = redis.call('ZRANGEBYSCORE', delayed, APPENDED, APPENDED + now - KEPT_MS, 'LIMIT', 0, EXPIRED_MAX)
   if #expired > 0 then redis.call('ZREM', delayed, unpack(expired)) end
+  return #expired
+end
+
+-- Stores the ids of calls that have succeeded, for `is_done`, and removes expired ones.
+local function keep_ids(delayed, ids, now)
+  delete_expired_ids(delayed, now)
   local score = string.format('%.0f', APPENDED + now)
   local words = {}
   for i, id in ipairs(ids) do
