@@ -17,8 +17,11 @@ There is no WAIT: a replica that has the result also has everything that was wri
 A consumer must have `delete.retention.ms` to read a tombstone after the records that it deletes are gone. `horizons`
 stores for that: "<first offset after the compacted part>:<time of the compaction>".
 
-Compaction ends before the last batch that replicas have. Otherwise a failover could lose a record after an older one
-with the same key was deleted. It also ends before the first open transaction. A batch that cannot be decoded is kept.
+Compaction reads only batches that replicas have. Otherwise a failover could lose a record after an older one with the
+same key was deleted. It also ends before the first open transaction. A batch that cannot be decoded is kept.
+
+The last of these batches is compacted only after the partition has waited for `segment.ms`. Readers need an entry there
+to reach the end of the log. So if none of its records stays, a filler takes its place.
 
 Records of aborted transactions are removed, and so are the markers that end transactions. Committed records stay, and
 consumers can read them without a marker.
@@ -41,6 +44,7 @@ from redbroker.engine.janitor.aborted import AbortedTransactions
 from redbroker.engine.log.partitions import parse_entry, parse_last_offset
 from redbroker.engine.scripts import script
 from redbroker.wire.compression import NONE, decompress
+from redbroker.wire.markers import build_filler_batch
 from redbroker.wire.records import HEADER_BYTES, RECORDS_BYTES_MAX, BatchHeader, read_header
 from redbroker.wire.slices import Slice, build_batch_from_slices, iter_slices
 
@@ -92,6 +96,8 @@ class Lease(NamedTuple):
     max_timestamp_offset: int
     young_offset: int
     """From here on, batches were appended within `min.compaction.lag.ms`, even if their timestamps are older."""
+    waited_ms: int
+    """For how long dirty batches have waited, or -1."""
 
 
 class Horizon(NamedTuple):
@@ -141,6 +147,13 @@ def parse_horizons(stored_horizons: bytes) -> list[Horizon]:
     return horizons
 
 
+def _build_placeholder(batch: bytes) -> bytes:
+    """Return a batch without records for consumers, which takes the last offset of `batch`."""
+    header = read_header(batch)
+    # A reader that finds an entry at the offset of a transaction's marker takes it for that marker.
+    return batch if header.control else build_filler_batch(header.max_timestamp)
+
+
 class Compaction:
     """One compaction of one partition. Create it and await `run()`."""
 
@@ -168,6 +181,7 @@ class Compaction:
         self._max_timestamp = -1
         self._clean_tombstones = 0
         self._max_timestamp_kept = False
+        self._ends_wait = False
         self._renewed_s = 0.0
 
     async def run(self) -> bool:
@@ -224,10 +238,21 @@ class Compaction:
                 if last_offset == lease.max_timestamp_offset:
                     self._max_timestamp_kept = read_header(kept_batch).max_timestamp == read_header(batch).max_timestamp
                 await self._keep_batch(entry_id, last_offset, kept_batch)
+            elif self._is_last_stable_batch(last_offset):
+                await self._keep_batch(entry_id, last_offset, _build_placeholder(batch))
         await self._flush()
+        self._ends_wait = self._is_overdue and not has_more_keys
         await self._swap(end_offset)
         self._stats.compactions += 1
         return has_more_keys
+
+    @property
+    def _is_overdue(self) -> bool:
+        """Whether dirty batches have waited for `segment.ms` or `max.compaction.lag.ms`."""
+        return self._lease.waited_ms >= self._partition.topic.dirty_wait_ms
+
+    def _is_last_stable_batch(self, last_offset: int) -> bool:
+        return last_offset >= self._lease.last_stable_offset - 1
 
     # --- 1: the dirty keys -----------------------------------------------------------------------------------------
 
@@ -243,10 +268,10 @@ class Compaction:
         end_offset = first_offset
         async for _, last_offset, batch in self._read_entries(first_offset, end_offset_max):
             header = read_header(batch)
-            is_last_stable_batch = last_offset >= self._lease.last_stable_offset - 1
+            must_wait = self._is_last_stable_batch(last_offset) and not self._is_overdue
             has_young_timestamp = lag_ms and header.max_timestamp > self._lease.now_ms - lag_ms
             is_too_young = has_young_timestamp or last_offset >= self._lease.young_offset
-            if is_last_stable_batch or is_too_young:
+            if must_wait or is_too_young:
                 return end_offset, False
             base_offset = last_offset - header.last_offset_delta
             if header.control or self._aborted.has(header, base_offset):
@@ -398,6 +423,7 @@ class Compaction:
             int(max_timestamp_lost),
             self._clean_tombstones + dirty_tombstones,
             self._format_needed_horizons(),
+            int(self._ends_wait),
         )
         script_keys = (keys.log, keys.state, keys.times, keys.aborted, *keys.compaction)
         for _ in range(COPIES_MAX):

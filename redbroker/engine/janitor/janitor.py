@@ -25,6 +25,7 @@ from redbroker.engine.janitor.compaction import Compaction, parse_horizons
 from redbroker.engine.janitor.finished import FinishedJobs
 from redbroker.engine.janitor.retention import SHORT_INTERVAL_S, SPEEDUP, Retention
 from redbroker.engine.janitor.stats import JanitorStats
+from redbroker.engine.janitor.unique_keys import free_unique_keys
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
@@ -54,9 +55,11 @@ class DirtyState(NamedTuple):
     ready: int
     """The counter `written` up to which batches are old enough to be compacted."""
     first_ms: int
-    """The time of the first dirty batch, or -1 if no batch can be compacted."""
+    """The time of the first dirty batch, or -1 if there is none before the last stable batch."""
     tombstones: int
     horizons: bytes
+    waited_ms: int
+    """For how long dirty batches have waited, or -1 if none can be compacted."""
 
     @property
     def dirty_bytes(self) -> int:
@@ -86,6 +89,7 @@ class Janitor:
     ) -> None:
         self._storage = storage
         self._partitions = log.partitions
+        self._shares = shares
         self._settings = settings
         self._topics = topics
         self._workers = workers
@@ -164,7 +168,7 @@ class Janitor:
         return partitions
 
     async def trim(self) -> None:
-        """Run retention once, by age and by size, and delete finished jobs."""
+        """Run retention once, by age and by size, and delete finished jobs and their unique keys."""
         await self.retention.run(await self.list_led_partitions())
         now_ms = int(time.time() * 1000)
         find_keep_rule = self._topics.configs.find_queue_retention
@@ -174,6 +178,7 @@ class Janitor:
                 if keep_rule is not None:
                     queue, keep_ms = keep_rule
                     await self.finished_jobs.delete(partition.topic, partition.name.partition, queue, keep_ms, now_ms)
+                    await free_unique_keys(self._shares, partition, queue)
             except KafkaError as error:
                 log.debug("%s: finished jobs will be deleted later: %s", partition.name, error)
 
@@ -198,8 +203,8 @@ class Janitor:
     async def check_dirty_ratio(self, partition: Partition) -> float | None:
         """Return the share of a partition that is not compacted, if it needs a compaction now; otherwise None.
 
-        It needs one if tombstones have expired, if a record has waited for max.compaction.lag.ms, or if enough is
-        dirty.
+        It needs one if tombstones have expired, if a record has waited for segment.ms or max.compaction.lag.ms, or if
+        enough is dirty.
         """
         topic = partition.topic
         keys = partition.keys
@@ -214,7 +219,9 @@ class Janitor:
         # The last horizon has the time of the last compaction. The tombstones that it has kept age from then on.
         if state.tombstones and horizons and state.now_ms - horizons[-1].time_ms > topic.delete_retention_ms:
             return state.ratio
-        if state.first_ms < 0:  # no batch can be compacted
+        if state.waited_ms >= topic.dirty_wait_ms:
+            return state.ratio
+        if state.first_ms < 0:
             return None
         is_overdue = state.first_ms and state.now_ms - state.first_ms > topic.max_compaction_lag_ms
         has_enough_bytes = state.dirty_bytes >= self._settings.compaction_dirty_bytes_min

@@ -15,9 +15,11 @@
 -- The horizon of the tombstones below `cleaned` is the time of the swap: until now, readers could see the records
 -- that they delete.
 --
+-- If `ends_wait` is 1, the wait for `segment.ms` begins again: see dirty_bytes.lua.
+--
 -- KEYS     log state times aborted janitor compacted compacted_times
 -- ARGV     topic_id holder lease_ms:int rid after indexed:int entries_max:int bytes_max:int
--- ARGV     cleaned cleaned_written base:int time_at lost_time:int tombstones horizons
+-- ARGV     cleaned cleaned_written base:int time_at lost_time:int tombstones horizons ends_wait:int
 -- RETURNS  outcome last_id
 -- USES     clock allow_when_full renew_lease copy_tail trim_to
 
@@ -48,6 +50,7 @@ redis.call('RENAME', compacted, log)
 if redis.call('EXISTS', compacted_times) == 1 then redis.call('RENAME', compacted_times, times) end
 local trimmed = math.max(base, tonumber(redis.call('HGET', state, 'trimmed')))
 if lost_time == 1 and redis.call('HGET', state, 'time_at') == time_at then redis.call('HSET', state, 'time_at', -1) end
+if ends_wait == 1 then redis.call('HDEL', state, 'dirty_since') end
 redis.call('HSET', state, 'trimmed', string.format('%.0f', trimmed), 'cleaned', cleaned,
   'cleaned_written', cleaned_written, 'tombstones', tombstones, 'swapped', holder,
   'horizons', string.format('%s%s:%.0f', horizons, cleaned, clock()))

@@ -60,6 +60,7 @@ class Topic:
     min_cleanable_dirty_ratio: float = field(init=False, compare=False, repr=False)
     min_compaction_lag_ms: int = field(init=False, compare=False, repr=False)
     max_compaction_lag_ms: int = field(init=False, compare=False, repr=False)
+    dirty_wait_ms: int = field(init=False, compare=False, repr=False)  # the longest wait for a compaction
     delete_retention_ms: int = field(init=False, compare=False, repr=False)
     mirror_source: str = field(init=False, compare=False, repr=False)  # if set, only the mirror appends records
 
@@ -90,6 +91,7 @@ class Topic:
             "min_cleanable_dirty_ratio": float(values["min.cleanable.dirty.ratio"]),
             "min_compaction_lag_ms": int(values["min.compaction.lag.ms"]),
             "max_compaction_lag_ms": int(values["max.compaction.lag.ms"]),
+            "dirty_wait_ms": min(int(values["segment.ms"]), int(values["max.compaction.lag.ms"])),
             "delete_retention_ms": int(values["delete.retention.ms"]),
             "mirror_source": "" if values["mirror.source"].startswith(FINISHED) else values["mirror.source"],
         }

@@ -389,7 +389,7 @@ TOPIC_CONFIGS: Mapping[str, Config] = {
             LONG,
             default=604_800_000,
             check=make_integer_check(LONG, minimum=1),
-            documentation="Age at which a segment is closed." + _SEGMENT,
+            documentation="Time after which new records of a compacted topic are compacted, however few they are.",
             synonyms=["log.roll.ms", Synonym("log.roll.hours", HOUR_MS)],
         ),
         _define_topic_config(
