@@ -19,7 +19,12 @@ from tests.support.servers import Server
 from tests.support.streams import until_settled
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.usefixtures("storage")
+
+@pytest.fixture
+def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
+    """The server that the commands use."""
+    monkeypatch.setenv("REDBROKER_STORAGE_URL", valkey.unix_url)
+    return valkey
 
 
 class Shop:
