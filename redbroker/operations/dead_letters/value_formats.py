@@ -96,7 +96,8 @@ async def find_value_format(
     if kind == "schema" or lacks_schema or (kind == "binary" and has_id):
         if frames:
             return ValueFormat("schema", own_frame if own_frame in frames else frames.most_common(1)[0][0])
-        if frame := await schemas.fetch_topic_frame(topic_name, own_frame, within_s) or own_frame:
+        topic_frame = None if registry_problem else await schemas.fetch_topic_frame(topic_name, own_frame, within_s)
+        if frame := topic_frame or own_frame:
             return ValueFormat("schema", frame)
         return ValueFormat("binary", may_have_schema=True)
     if JSON_ERROR.search(decoding_error):
