@@ -50,7 +50,8 @@ async def serve(options: SimpleNamespace) -> None:
             f"Other machines could connect to {options.host or 'every address'} without a password, and select masters;"
             " fix: set storage_voters_password_file, or allow_anonymous = true.",
         )
-    server = VoterServer(VoterFile(Path(options.data_dir)), lambda: time.monotonic() * 1000)
+    node_name = os.environ.get("NODE_NAME", "")  # set by deploy/kubernetes
+    server = VoterServer(VoterFile(Path(options.data_dir)), lambda: time.monotonic() * 1000, node_name)
     voter_port = VoterPort(access, server.run)
     try:
         address = "{}:{}".format(*voter_port.listen(options.host, options.port))

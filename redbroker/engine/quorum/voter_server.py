@@ -2,6 +2,7 @@
 
     AUTH password                                    if the voters have a password
     PING                                             for health checks
+    NODE                                             the name of its Kubernetes node, or an empty string
     STATUS                                           member, term, leader, newest entry; see `read_status`
     STATUS digest                                    the same, and 1 if it is current; state 0 if it has this digest
     JOIN cluster_id voter state                      become a voter of a cluster; only if it belongs to none
@@ -49,8 +50,9 @@ BUSY_S = 1.0
 class VoterServer:
     """Runs the commands that a voter receives, and saves each change to the voter's file before it replies."""
 
-    def __init__(self, file: VoterFile, clock_ms: Callable[[], float]) -> None:
+    def __init__(self, file: VoterFile, clock_ms: Callable[[], float], node_name: str = "") -> None:
         self._file = file
+        self._node_name = node_name
         self._clock_ms = clock_ms
         self.member, self.voter = file.load()
         self.voter.renewed_ms = clock_ms()  # a leader may be active, so count its silence only from this start
@@ -70,6 +72,8 @@ class VoterServer:
                 return b"PONG"
             case "CLIENT", _:
                 return b"OK"
+            case "NODE", []:
+                return self._node_name.encode()
             case "STATUS", []:
                 return self._build_status()
             case "STATUS", [digest]:

@@ -28,7 +28,7 @@ from redbroker.engine.redis.permissions import (
     read_check_reply,
 )
 from redbroker.engine.redis.queries import ask, describe_connection_error, read_info, read_pairs
-from redbroker.engine.redis.quorum_checks import QUORUM_CONFIGS, check_copies, check_copy, check_voters
+from redbroker.engine.redis.quorum_checks import QUORUM_CONFIGS, check_copies, check_copy, check_nodes, check_voters
 from redbroker.engine.storage import Address, Argument, parse_address, parse_info
 from redbroker.engine.storage_url import is_embedded, read_free_disk_bytes
 
@@ -256,13 +256,28 @@ async def check_quorum(opened: Storage) -> list[Finding]:
     report = await opened.ask_voters(REPLICA_TIMEOUT_S)
     if report is None:
         return []
-    access = cast("RedisStorage", opened).target.access
+    target = cast("RedisStorage", opened).target
     names: list[str] = []
     for shard in report.state.shards:
         names += shard.copies
-    clocks = await asyncio.gather(*(_read_clock(name, access) for name in names))
+    clocks = await asyncio.gather(*(_read_clock(name, target.access) for name in names))
     clock_or_error_by_copy = dict(zip(names, clocks, strict=True))
-    return [*check_voters(report), *check_copies(report.state, clock_or_error_by_copy)]
+    responding_voters = [report.state.voters[voter] for voter in report.voters if voter in report.state.voters]
+    node_names = await asyncio.gather(*(_read_node_name(voter, target.seed_access) for voter in responding_voters))
+    return [
+        *check_voters(report),
+        *check_nodes(node_names, voter_count=len(report.state.voters)),
+        *check_copies(report.state, clock_or_error_by_copy),
+    ]
+
+
+async def _read_node_name(voter: str, access: Access) -> str:
+    """Return the Kubernetes node of the voter `host:port`, or an empty string. Voters up to 0.9 do not report it."""
+    try:
+        (node_name,) = await ask(parse_address(voter), access, ("NODE",), timeout_s=REPLICA_TIMEOUT_S, optional=1)
+    except (OSError, KafkaError):
+        return ""
+    return bytes(node_name or b"").decode()
 
 
 async def _read_clock(name: str, access: Access) -> float | str:

@@ -143,6 +143,23 @@ def check_voters(report: QuorumReport) -> Iterable[Finding]:
         )
 
 
+def check_nodes(node_names: Iterable[str], voter_count: int) -> Iterable[Finding]:
+    """Check whether the voters keep a majority if one Kubernetes node fails. The addresses of pods do not show that.
+
+    `node_names` has the node of each voter that responds, or an empty string if that is unknown.
+    """
+    for node_name, voters_on_node in Counter(node_names).items():
+        voters_elsewhere = voter_count - voters_on_node
+        if node_name and voters_on_node > 1 and 2 * voters_elsewhere <= voter_count:
+            yield Finding(
+                "note",
+                "voters",
+                f"{voters_on_node} of {voter_count} voters are on the node {node_name}",
+                "if it fails, no master is replaced, and writes can stop",
+                "add nodes, and move the pods so that each voter and each copy has a node of its own",
+            )
+
+
 def check_copies(state: QuorumState, copies: Mapping[str, float | str]) -> Iterable[Finding]:
     """Yield findings about the copies of each shard, and about copies whose clocks differ from the others.
 

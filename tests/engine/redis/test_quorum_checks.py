@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 
 import pytest
 
 from redbroker.engine.redis import exposure
 from redbroker.engine.redis.inspection import check_quorum
-from redbroker.engine.redis.quorum_checks import check_copies, check_copy, check_new_copy, check_voters
+from redbroker.engine.redis.quorum_checks import check_copies, check_copy, check_new_copy, check_nodes, check_voters
 from redbroker.machines.quorum.report import SILENT_MS_MAX, QuorumReport, VoterStatus
 from redbroker.machines.quorum.state import QuorumState, Shard
 from redbroker.machines.quorum.voter import Entry
@@ -76,6 +77,14 @@ def a_report(voters: dict[int, str], silent_ms: dict[int, int]) -> QuorumReport:
 )
 def test_voters(voters: dict[int, str], silent_ms: dict[int, int], found: list[str]) -> None:
     assert [finding.sentence for finding in check_voters(a_report(voters, silent_ms))] == found
+
+
+@pytest.mark.parametrize("voter_count", [3, 5])
+def test_a_node_is_reported_if_the_other_voters_are_no_majority(voter_count: int) -> None:
+    for node_names in itertools.product(["a", "b", "c", ""], repeat=voter_count):
+        survivors = {node: [name for name in node_names if name != node] for node in "abc"}
+        fatal_nodes = {node for node, names in survivors.items() if len(names) < voter_count / 2}
+        assert {finding.sentence[-1] for finding in check_nodes(node_names, voter_count)} == fatal_nodes
 
 
 def test_copies() -> None:
