@@ -10,7 +10,8 @@
 #
 # Every client may do everything. deploy/secure.yml adds TLS, logins and ACLs.
 #
-# A worker keeps its address when its container is replaced. Replace one at a time:
+# A worker keeps its address when its container is replaced. Replace one at a time, with the same -f options as at the
+# start, if you have used any:
 #
 #   docker compose up --build --no-deps --detach --wait worker-1      then worker-2, then worker-3
 name: redbroker

@@ -112,6 +112,10 @@ spec:
       - args: [voter, --host, 0.0.0.0, --data-dir, /data/voter]
         env:
         - {name: REDBROKER_ALLOW_ANONYMOUS, value: 'true'}
+        - {name: REDBROKER_STORAGE_URL, value: 'redis+voters://voter-0.voter:6400,voter-1.voter:6400,voter-2.voter:6400'}
+        - name: NODE_NAME
+          valueFrom:
+            fieldRef: {fieldPath: spec.nodeName}
         image: redbroker:0.9.0
         name: voter
         ports:
@@ -179,6 +183,9 @@ spec:
           'valkey-0.valkey:6379,valkey-1.valkey:6379,valkey-2.valkey:6379']
         image: redbroker:0.9.0
         name: cluster-init
+        resources:
+          limits: {memory: 256Mi}
+          requests: {cpu: 100m, memory: 64Mi}
         securityContext:
           allowPrivilegeEscalation: false
           capabilities:

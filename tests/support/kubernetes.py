@@ -181,6 +181,8 @@ class Pod:
 
     def _field(self, path: str) -> str:
         fields = {f"metadata.labels['{name}']": value for name, value in self.labels.items()}
+        node_number = int(self.labels["apps.kubernetes.io/pod-index"]) % self._namespace.node_count
+        fields["spec.nodeName"] = f"node-{node_number}"
         return str({"metadata.name": self.name, "metadata.namespace": self._namespace.name, **fields}[path])
 
     def here(self, text: str) -> str:
@@ -225,6 +227,7 @@ class Namespace:
         """
         self.forks = forks
         self.name = "shop"
+        self.node_count = 3
         self.folder = folder
         self.stored = stored or {}
         self.hosts = dict(hosts or {})

@@ -18,7 +18,7 @@ import pytest
 from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
-from deploy.kubernetes.single_files import build
+from deploy.kubernetes.single_files import build, package
 from examples.clients import QUIET, create_topic, leaders
 from tests.support import keda
 from tests.support.certificates import Authority
@@ -46,13 +46,17 @@ pytestmark = [
 ]
 
 
+def start_copies(namespace: Namespace, *, tls: bool) -> None:
+    for pod in namespace.replicas("valkey"):
+        port = () if tls else ("--port", str(pod.ports[6379]))
+        pod.start(*port, "--bind", "127.0.0.1", "--repl-diskless-sync-delay", "0")
+
+
 def start_with_voters(namespace: Namespace, *, tls: bool) -> list[Pod]:
     """Start all pods at once, as Kubernetes does, and return two workers when they are ready."""
     copies, voters, workers = (namespace.replicas(name) for name in ("valkey", "voter", "redbroker"))
     workers.pop()  # the others show the same
-    for pod in copies:
-        port = () if tls else ("--port", str(pod.ports[6379]))
-        pod.start(*port, "--bind", "127.0.0.1", "--repl-diskless-sync-delay", "0")
+    start_copies(namespace, tls=tls)
     for pod in voters:
         pod.start("--port", str(pod.ports[6400]))
     for pod in workers:
@@ -118,9 +122,62 @@ def test_workers_on_copies_and_voters_serve_clients_and_apps(tmp_path: Path) -> 
         report = subprocess.run(doctor, env=variables, capture_output=True, text=True, check=True, timeout=30).stdout
         assert "no risk found" in report
         assert "fix: CONFIG SET" not in report
+        assert "on the node" not in report
         exchange({"bootstrap.servers": address}, "greetings", b"hello, world")
         bill(namespace, {"bootstrap.servers": address})
         assert [pod.stop() for pod in workers] == [0, 0]
+
+
+@pytest.mark.long
+def test_doctor_names_the_node_that_two_voters_share(tmp_path: Path) -> None:
+    namespace = Namespace(tmp_path, build(WITH_VOTERS), forks=True)
+    namespace.node_count = 2
+    with closing(namespace):
+        worker, _ = start_with_voters(namespace, tls=False)
+        assert "2 of 3 voters are on the node node-0" in worker.run("redbroker", "doctor").stdout
+
+
+@pytest.mark.long
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("setup", ["voters", "voters-secure"])
+def test_a_backup_is_restored_as_the_manual_says(tmp_path: Path, setup: str) -> None:
+    tls = setup == "voters-secure"
+    certificate = secret_of(Authority(tmp_path))
+    passwords = {name: f"{name * 4}\n" for name in ("redis-password", "voters-password", "metrics-token")}
+    stored = {"redbroker-tls": certificate, "redbroker-storage-tls": certificate, "redbroker": passwords}
+    namespace = Namespace(tmp_path / "pods", package(setup), stored, server=redis_binary(), forks=True)
+    backup_commands = re.findall(r"^kubectl exec valkey-0 -- (.*)", MANUAL.replace("\\\n", ""), re.M)
+    [elect_command] = re.findall(r"kubectl exec voter-0 -- (redbroker cluster elect .*)`", MANUAL)
+    backup_guide = (ROOT / "docs" / "guides" / "backup.md").read_text()
+    move_data, install_snapshot = re.findall(r"^   ```sh\n(   mkdir .*?)```", backup_guide, re.M | re.S)
+    copies = namespace.replicas("valkey")
+    voter = namespace.pods["voter-0"]
+
+    def run_script(pod: Pod, script: str) -> None:
+        done = pod.run("sh", "-ec", f"DATA=/data BACKUP=/data/backup.rdb\n{script}")
+        assert done.returncode == 0, done.stderr
+
+    def is_well() -> bool:
+        status = voter.run("redbroker", "cluster", "status")
+        if "redbroker cluster elect" in status.stdout + status.stderr:
+            run(voter, elect_command)
+        return "all is well" in status.stdout
+
+    with closing(namespace):
+        workers = start_with_voters(namespace, tls=tls)
+        run(workers[0], "redbroker topic create before")
+        run_script(copies[0], backup_commands[1] if tls else backup_commands[0])
+        run(workers[0], "redbroker topic create after")
+        for pod in (*workers, *copies):
+            pod.stop()
+        for pod in copies:
+            run_script(pod, move_data)
+        run_script(copies[0], install_snapshot)
+        start_copies(namespace, tls=tls)
+        wait_until(is_well, timeout_s=60, what="the restored copy is the master")
+        topics = workers[0].run("redbroker", "topic", "list").stdout
+        assert "before" in topics
+        assert "after" not in topics
 
 
 def variables_of(resources: list[Any]) -> dict[str, str | None]:

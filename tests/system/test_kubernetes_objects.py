@@ -105,6 +105,13 @@ def test_all_pods_meet_the_standard_restricted() -> None:
             assert "hostPort" not in str(container) and "'host'" not in str(container)
 
 
+def test_all_containers_have_what_a_quota_requires() -> None:
+    for template in templates():
+        for container in template["spec"]["containers"]:
+            assert container["resources"]["requests"].keys() == {"cpu", "memory"}
+            assert "memory" in container["resources"]["limits"]
+
+
 def test_no_pod_gets_a_token_for_the_api_of_kubernetes() -> None:
     assert {each["spec"].get("automountServiceAccountToken") for each in templates()} == {False}
 

@@ -25,4 +25,5 @@ spec:
           startupProbe: {httpGet: {path: /livez, port: http}, periodSeconds: 1, failureThreshold: 60}  # for imports
           readinessProbe: {httpGet: {path: /readyz, port: http}, periodSeconds: 5}
           livenessProbe: {httpGet: {path: /livez, port: http}, periodSeconds: 10, timeoutSeconds: 5}
+          resources: {requests: {cpu: 100m, memory: 128Mi}, limits: {memory: 1Gi}}  # adjust them to your service
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

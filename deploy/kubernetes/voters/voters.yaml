@@ -32,6 +32,11 @@ spec:
           args: [voter, --host, 0.0.0.0, --data-dir, /data/voter]
           env:
             - {name: REDBROKER_ALLOW_ANONYMOUS, value: "true"}
+            # For `redbroker cluster` in this pod.
+            - name: REDBROKER_STORAGE_URL
+              value: redis+voters://voter-0.voter:6400,voter-1.voter:6400,voter-2.voter:6400
+            # With fewer than three nodes, voters share one. `redbroker doctor` reports that.
+            - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
           ports: [{name: voter, containerPort: 6400}]
           readinessProbe: {tcpSocket: {port: voter}, periodSeconds: 2, successThreshold: 3}
           resources: {requests: {cpu: 100m, memory: 64Mi}, limits: {memory: 256Mi}}
@@ -66,4 +71,5 @@ spec:
           image: redbroker:0.9.0
           args: [cluster, init, --voters, "voter-0.voter:6400,voter-1.voter:6400,voter-2.voter:6400",
                  --shard, "valkey-0.valkey:6379,valkey-1.valkey:6379,valkey-2.valkey:6379"]
+          resources: {requests: {cpu: 100m, memory: 64Mi}, limits: {memory: 256Mi}}
           securityContext: {readOnlyRootFilesystem: true, allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
