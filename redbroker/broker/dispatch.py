@@ -17,12 +17,20 @@ from typing import Any
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import APIS, Api, Codec, ErrorFields, find_api
 from redbroker.broker.authorizer import CLUSTER_NAME
-from redbroker.broker.logins.login import Login
+from redbroker.broker.logins.login import AUTHENTICATE_KEY, Login
+from redbroker.broker.old_clients import reject_old_client
 from redbroker.broker.request_context import Broker, RequestContext
 from redbroker.broker.session import CloseConnection, Session
 from redbroker.broker.state.connection_state import ConnectionState
 from redbroker.engine.metadata.creators import CREATOR
-from redbroker.wire.frame import RESPONSE_FRAME_HEAD, RESPONSE_HEAD, Buffer, peek_request_header, read_request_header
+from redbroker.wire.frame import (
+    RESPONSE_FRAME_HEAD,
+    RESPONSE_HEAD,
+    SIZE,
+    Buffer,
+    peek_request_header,
+    read_request_header,
+)
 from redbroker.wire.primitives import MalformedMessage
 
 log = logging.getLogger(__name__)
@@ -78,6 +86,7 @@ class Request:
         "correlation_id",
         "error",
         "fetch_context",
+        "is_bare_token",
         "is_large",
         "throttle_ms",
         "version",
@@ -95,6 +104,7 @@ class Request:
         self.error: KafkaError | None = None
         self.fetch_context: Any = None
         self.closes = False
+        self.is_bare_token = False  # see `read_bare_token`
         self.is_large = False
         self.throttle_ms = 0  # the worker stops reading from the client for this time after the response
 
@@ -113,6 +123,7 @@ def read_request(frame: Buffer, control_bytes_max: int = CONTROL_BYTES_MAX) -> R
         if api is None:
             raise CloseConnection("unknown_api", f"API key {key} (version {version}) is unknown")
         if not api.low <= version <= api.high:
+            reject_old_client(frame, api, version)
             return make_unsupported_request(api, version, correlation_id)
         if len(frame) > control_bytes_max and not api.has_records:
             raise CloseConnection("too_large", f"{api.name} in {len(frame)} bytes is above control_frame_bytes_max")
@@ -123,6 +134,20 @@ def read_request(frame: Buffer, control_bytes_max: int = CONTROL_BYTES_MAX) -> R
         raise CloseConnection("malformed", f"a request of {len(frame)} bytes is malformed: {error}") from None
     request = Request(api, codec, version, correlation_id, client_id=header.client_id, body=body)
     request.is_large = len(frame) > LARGE_BYTES and not api.has_records
+    return request
+
+
+def read_bare_token(frame: Buffer) -> Request:
+    """Return a SaslAuthenticate request for a frame that is only a message of a login's mechanism.
+
+    So both forms of a login have the same checks, delays and metrics. The response is a bare token, too. That cannot
+    carry an error, so a failure closes the connection without a response, as in Kafka.
+    """
+    api = find_api(AUTHENTICATE_KEY)
+    assert api is not None
+    body = api.Request(auth_bytes=frame)
+    request = Request(api, api.get_codec(0), version=0, correlation_id=0, client_id=None, body=body)
+    request.is_bare_token = True
     return request
 
 
@@ -201,7 +226,7 @@ async def respond(
         error_code = ErrorCode.UNKNOWN_SERVER_ERROR
         segments = encode_error(request, KafkaError(error_code, "The server failed unexpectedly. See its log."))
     request.throttle_ms = ctx.throttle_ms
-    request.closes = ctx.closes
+    request.closes = ctx.closes or (request.is_bare_token and segments is None)
     broker.metrics.get_request_stats(api.name).count_requests(error_code, perf_counter() - started_s)
     return segments
 
@@ -246,6 +271,8 @@ def encode_response(request: Request, response: Any) -> list[Any] | None:
     """
     if response is None:
         return None
+    if request.is_bare_token:
+        return None if response.error_code else [SIZE.pack(len(response.auth_bytes)) + response.auth_bytes]
     segments: list[Any] = [b""]  # a placeholder for the header, which needs the size of the body
     if type(response) is bytes:
         segments.append(response)

@@ -15,7 +15,7 @@ from weakref import WeakValueDictionary
 from redbroker.admin.caller import Caller
 from redbroker.admin.over_redis import OverRedis
 from redbroker.base.errors import KafkaError
-from redbroker.base.folded_log import RateLimitedLog
+from redbroker.base.folded_log import RateLimitedLog, Reminders
 from redbroker.base.timeouts import timeout
 from redbroker.broker.audit import Audit, Event
 from redbroker.broker.authorizer import CLUSTER_NAME, Authorizer, Operation, ResourceType
@@ -76,6 +76,7 @@ class Broker:
         "leaving",
         "logins",
         "metrics",
+        "old_clients_log",
         "quotas",
         "reading_fetch_count",
         "settings",
@@ -104,6 +105,7 @@ class Broker:
         self.logins = Logins(engine.security, settings, self.audit)
         self.quotas = Quotas(engine, settings)
         self.closed_log = RateLimitedLog(logging.getLogger("redbroker.broker.connection"))
+        self.old_clients_log = Reminders(logging.getLogger("redbroker.broker.connection"))
         self.failed_log = RateLimitedLog(logging.getLogger("redbroker.broker.dispatch"))
         self.budget = FrameBudget(settings.frame_bytes_in_flight_max, receivers=())  # the server sets its own
         self.reading_fetch_count = 0  # Fetch requests that read from Redis now

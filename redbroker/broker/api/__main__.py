@@ -9,8 +9,8 @@ HEAD = """\
 
 These are the APIs that a worker implements. `make docs` generates the tables from the code.
 
-- **versions**: in brackets are those that ApiVersions advertises, if they differ. Some clients use the lowest one to
-  detect features, so there are a few that do not work.
+- **versions**: in brackets are those that ApiVersions advertises, if they differ. Like Kafka, a worker
+  advertises Produce 0-2 but rejects them: librdkafka only compresses if they are advertised.
 - **permission**: what an ACL must allow, as in Kafka. An API with several permissions requires each of them for the
   resources of its type.
 - The keys from 21058 on are RedBroker's own, for [commands](../internals/decisions/0033-commands-with-a-login.md)
@@ -31,7 +31,6 @@ MISSING = {
     "4 LeaderAndIsr, 5 StopReplica, 6 UpdateMetadata, 7 ControlledShutdown": (
         "Kafka 4.0 has removed them, with ZooKeeper."
     ),
-    "17 SaslHandshake v0": "Only clients older than Kafka 1.0 need this version.",
     "38 CreateDelegationToken, 39 RenewDelegationToken, 40 ExpireDelegationToken, 41 DescribeDelegationToken": (
         "There are no delegation tokens. Use [another login](../guides/security.md)."
     ),

@@ -6,6 +6,7 @@
 * v3 adds features (KIP-584). Java clients use KIP-848 only if the feature group.version is 1, and the second protocol
   of transactions (KIP-890) only if transaction.version is 2. Ranges that begin at 0 begin at 1 before v4 (KIP-1022).
 * A level is finalized when all workers support it, because clients may send their requests to any of them.
+* The feature metadata.version has the level of Kafka 4.4. Tools read it to learn which version of Kafka they can use.
 * v5 adds the cluster id and node id that the client expects. If this worker has others, the error is
   REBOOTSTRAP_REQUIRED, and the client connects to its bootstrap servers again (KIP-1242).
 * RedBroker's own APIs are only listed for its own command. Some clients cannot read keys that they do not know.
@@ -62,6 +63,11 @@ Finalized = API.response.struct("finalized_features")
 
 ZERO_LEVEL_SINCE = 4
 
+METADATA_VERSION = "metadata.version"
+"""The format of Kafka's metadata log. Workers have no such log, so they need not agree on a level, and publish none."""
+METADATA_LEVEL_MIN = 7  # 3.3-IV3, the lowest that Kafka 4.4 supports
+METADATA_LEVEL = 33  # that of a new cluster of Kafka 4.4
+
 OWN_KEYS = 21_058
 """The first key of RedBroker's own APIs. It is "RB" in ASCII."""
 OWN_SOFTWARE = "redbroker"
@@ -94,13 +100,15 @@ def build_feature_fields(version: int, levels: Levels) -> dict[str, Any]:
     """
     # Before v4, clients do not accept a range of levels that begins at 0 (KIP-1022).
     lowest_level = 0 if version >= ZERO_LEVEL_SINCE else 1
+    supported = [Supported(name=name, min_version=lowest_level, max_version=level) for name, level in FEATURES]
+    supported.append(Supported(name=METADATA_VERSION, min_version=METADATA_LEVEL_MIN, max_version=METADATA_LEVEL))
+    finalized = [(name, level) for name, level in levels if level]
+    finalized.append((METADATA_VERSION, METADATA_LEVEL))
     return {
-        "supported_features": [
-            Supported(name=name, min_version=lowest_level, max_version=level) for name, level in FEATURES
-        ],
+        "supported_features": supported,
         "finalized_features_epoch": sum(level for _, level in levels),
         "finalized_features": [
-            Finalized(name=name, min_version_level=level, max_version_level=level) for name, level in levels if level
+            Finalized(name=name, min_version_level=level, max_version_level=level) for name, level in finalized
         ],
     }
 

@@ -1,8 +1,8 @@
 """SaslHandshake: Begins a login with one of the mechanisms that the listener offers.
 
 * The response always has the list of mechanisms, because some clients look for theirs in it.
-* v0 precedes SASL messages without a Kafka header, which only clients older than Kafka 1.0 send. It is not supported,
-  but advertised: without v0, librdkafka before 2.1 assumes that the worker has no logins.
+* After v0, the messages of the mechanism are bare tokens: each has a size, but no Kafka header. kafka-python 2.0 and
+  older versions of sarama log in this way. After v1, the messages are in SaslAuthenticate requests.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from redbroker.broker.request_context import RequestContext
 API = api(
     key=17,
     name="SaslHandshake",
-    versions="1",
-    advertised="0-1",
+    versions="0-1",
     flexible=None,
     request="""
         mechanism        str
@@ -37,6 +36,6 @@ async def sasl_handshake(request: Any, ctx: RequestContext) -> Any:
     """
     if ctx.login is None:
         raise KafkaError(ErrorCode.ILLEGAL_SASL_STATE)
-    code = ctx.login.begin(request.mechanism)
+    code = ctx.login.begin(request.mechanism, bare_tokens=ctx.version == 0)
     ctx.closes = ctx.login.failed
     return API.Response(error_code=code, mechanisms=ctx.login.mechanisms)

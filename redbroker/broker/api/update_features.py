@@ -13,6 +13,7 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.api import api
+from redbroker.broker.api.api_versions import METADATA_LEVEL, METADATA_VERSION
 from redbroker.broker.request_context import RequestContext
 from redbroker.engine.metadata.features import FEATURES, common_levels
 from redbroker.security.permissions import Permission
@@ -70,8 +71,12 @@ def find_update_problem(update: Any, ctx: RequestContext) -> str | None:
         return f"{update.upgrade_type} is not a type of update."
     if level < 0:
         return "A level cannot be less than 0."
+    if name == METADATA_VERSION:
+        if level == METADATA_LEVEL:
+            return None
+        return f"The level stays {METADATA_LEVEL}: it only shows the version of Kafka that RedBroker behaves like."
     if name not in supported_levels:
-        return f"RedBroker does not have this feature. It has {', '.join(supported_levels)}."
+        return f"RedBroker does not have this feature. It has {', '.join(supported_levels)}, {METADATA_VERSION}."
     if level > supported_levels[name]:
         return f"This version of RedBroker supports the levels 0-{supported_levels[name]}."
     for worker in live_workers:

@@ -22,10 +22,11 @@ from functools import partial
 from itertools import islice
 from typing import Any, cast
 
-from redbroker.broker.connections.frames import Frame, FrameReader
-from redbroker.broker.dispatch import Request, read_request, respond
+from redbroker.broker.connections.frames import REQUEST_BYTES_MIN, Frame, FrameReader
+from redbroker.broker.dispatch import Request, read_bare_token, read_request, respond
 from redbroker.broker.listeners import Listener
 from redbroker.broker.logins.login import CLOSE_S, FRAME_BYTES_MAX, Login
+from redbroker.broker.old_clients import ClientTooOld
 from redbroker.broker.repeated.fetch import FETCH, try_follow
 from redbroker.broker.repeated.learned_requests import LearnedRequests, Repetition
 from redbroker.broker.request_context import Broker
@@ -195,6 +196,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         if self._listener.requires_login:
             self.login = Login(self._broker.logins, self._listener, host, self._use_logged_in_session)
             self._in_flight_max = 1
+            self._reader.frame_bytes_min = 0  # a bare token can be shorter than any request
             self._reader.frame_bytes_max = FRAME_BYTES_MAX
         self.session = Session(host, listener=self._listener.name)
         is_accepted = self._admit(self) and self._identify_by_certificate()
@@ -381,9 +383,7 @@ class ClientConnection(asyncio.BufferedProtocol):
                 return
             held_bytes = len(frame) + FRAME_OVERHEAD_BYTES
             try:
-                if self.login is not None:
-                    self.login.check(frame)
-                request = read_request(frame, self._settings.control_frame_bytes_max)
+                request = self._read_frame(frame)
             except CloseConnection as reason:
                 self._budget.add_frame_bytes(complete=-held_bytes)
                 self._close_after_responses(reason)
@@ -402,6 +402,14 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._unstarted_slots.append(slot)
         if self._unstarted_slots:
             self._begin_ready_requests()
+
+    def _read_frame(self, frame: Frame) -> Request:
+        """Decode a frame. Raise `CloseConnection` if it is malformed, or not allowed before a login."""
+        if self.login is not None:
+            if self.login.expects_bare_token:
+                return read_bare_token(frame)
+            self.login.check(frame)
+        return read_request(frame, self._settings.control_frame_bytes_max)
 
     def _begin_ready_requests(self) -> None:
         """Begin the requests that need not wait for an earlier response.
@@ -559,6 +567,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self.session = session
         self._in_flight_max = self._settings.requests_in_flight_max
         self._learned.forget()
+        self._reader.frame_bytes_min = REQUEST_BYTES_MIN
         self._reader.frame_bytes_max = self._settings.frame_bytes_max
         if not self._assign_slot(self):
             self._transport.abort()  # without a response: clients would take an error for a wrong password
@@ -628,9 +637,13 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _note_closed(self, error: CloseConnection) -> None:
         """Count and log that the worker closes this connection, and why."""
         self._broker.metrics.count_closed(error.reason)
-        log_key = (self.session.user_or_machine, error.reason)
+        user = self.session.user_or_machine
         message = "The connection from %s is closed: %s."
-        self._broker.closed_log.add(log_key, logging.INFO, message, self.session.host, error)
+        if isinstance(error, ClientTooOld):
+            # The key has no client id, because a client could fill the log by changing its id.
+            self._broker.old_clients_log.add((user, error.api_key), logging.WARNING, message, self.session.host, error)
+        else:
+            self._broker.closed_log.add((user, error.reason), logging.INFO, message, self.session.host, error)
 
     # --- responses --------------------------------------------------------------------------------------------
 

@@ -41,7 +41,7 @@ Frame = bytes | bytearray
 class FrameReader:
     """Splits the bytes of one connection into frames: receive into `get_buffer`, then call `take_frames`.
 
-    If a size is below the smallest request or above `frame_bytes_max`, the rest of the stream cannot be read.
+    If a size is below `frame_bytes_min` or above `frame_bytes_max`, the rest of the stream cannot be read.
     `broken_reason` then says why. The frames before it are still returned.
 
     `scratch` is the receive buffer that all connections share. An incomplete frame is moved into a buffer of its own,
@@ -57,11 +57,13 @@ class FrameReader:
         "_scratch",
         "broken_reason",
         "frame_bytes_max",
+        "frame_bytes_min",
         "held_bytes",
     )
 
     def __init__(self, scratch: memoryview, frame_bytes_max: int) -> None:
         self._scratch = scratch
+        self.frame_bytes_min = REQUEST_BYTES_MIN
         self.frame_bytes_max = frame_bytes_max
         self._partial_size = b""  # up to three bytes of an incomplete size
         self._frame: bytearray | None = None
@@ -117,7 +119,7 @@ class FrameReader:
         self._partial_size = b""
         while end - position >= SIZE_BYTES:
             size: int = SIZE.unpack_from(scratch, position)[0]
-            if not REQUEST_BYTES_MIN <= size <= self.frame_bytes_max:
+            if not self.frame_bytes_min <= size <= self.frame_bytes_max:
                 self.broken_reason = _explain_invalid_size(size)
                 return frames
             position += SIZE_BYTES

@@ -4,8 +4,11 @@
     SaslHandshake      chooses a mechanism
     SaslAuthenticate   proves who the client is, in one or two steps; then the connection has a principal
 
-Until then, the worker reads one request at a time, accepts only these APIs, and closes the connection after
-`login_timeout_ms`. A login that fails ends the connection. Requests behind it are dropped.
+After version 0 of SaslHandshake, the same steps are bare tokens instead of SaslAuthenticate requests: each frame is a
+message of the mechanism, without a Kafka header.
+
+Until the login is complete, the worker reads one request at a time, accepts only these APIs, and closes the connection
+after `login_timeout_ms`. A login that fails ends the connection. Requests behind it are dropped.
 
 If `connections_max_reauth_ms` is set, or if the client has a token that expires, the session ends at that time. The
 client can log in again before, on the same connection and as the same user (KIP-368).
@@ -28,6 +31,7 @@ from redbroker.broker.logins.sasl.scram import Scram
 from redbroker.broker.session import CloseConnection, Session
 from redbroker.security.scram import Mechanism
 from redbroker.wire.frame import Buffer, peek_request_header
+from redbroker.wire.primitives import MalformedMessage
 
 if TYPE_CHECKING:
     from redbroker.broker.listeners import Listener
@@ -97,6 +101,7 @@ class Login:
         self._open_mechanism = ""
         self._open_exchange: Exchange | None = None  # the login that is not complete yet
         self._completed_exchange: Exchange | None = None  # the last complete login
+        self.expects_bare_token = False  # the next frame is a message of the mechanism, and not a request
         self.failed = False
 
     # --- calls of the connection ------------------------------------------------------------------------------
@@ -105,7 +110,10 @@ class Login:
         """Raise `CloseConnection` if the client must log in before this request. The frame is not decoded yet."""
         if self._completed_exchange is not None:
             return
-        api_key, _, _ = peek_request_header(frame)
+        try:
+            api_key, _, _ = peek_request_header(frame)
+        except MalformedMessage as error:
+            raise CloseConnection("malformed", str(error)) from None
         if api_key not in (HANDSHAKE_KEY, API_VERSIONS_KEY, AUTHENTICATE_KEY):
             self.failed = True
             raise CloseConnection(
@@ -153,16 +161,17 @@ class Login:
         """The names of the mechanisms that the listener offers."""
         return list(self._offered_mechanisms)
 
-    def begin(self, mechanism: str) -> ErrorCode:
+    def begin(self, mechanism: str, *, bare_tokens: bool = False) -> ErrorCode:
         """Begin a login with this mechanism, and return the error code for the response to SaslHandshake.
 
         It is UNSUPPORTED_SASL_MECHANISM if the listener does not offer the mechanism. It is ILLEGAL_SASL_STATE if a
-        login is in progress, or if the client has logged in and may not do so again now.
+        login is in progress, or if the client has logged in and may not do so again now. Only the first login of a
+        connection can use `bare_tokens`, because later ones could not be distinguished from requests.
         """
         now_s = time.monotonic()
         is_relogin = self._completed_exchange is not None
         session_never_ends = self._session_ends_s == math.inf
-        if is_relogin and (session_never_ends or now_s - self._began_s < RELOGIN_S_MIN):
+        if is_relogin and (bare_tokens or session_never_ends or now_s - self._began_s < RELOGIN_S_MIN):
             return ErrorCode.ILLEGAL_SASL_STATE  # as in Kafka, the session continues
         if self._open_exchange is not None:
             self.failed = True
@@ -175,6 +184,7 @@ class Login:
         self._open_exchange = self._offered_mechanisms[mechanism].begin()
         self._open_exchange.host = self._anonymous_session.host
         self._open_mechanism = mechanism
+        self.expects_bare_token = bare_tokens
         return ErrorCode.NONE
 
     async def authenticate(self, message: bytes) -> tuple[bytes, int]:
@@ -220,6 +230,7 @@ class Login:
         self._session_mechanism = self._open_mechanism
         self._completed_exchange = exchange
         self._open_exchange = None
+        self.expects_bare_token = False
         self._on_success(Session(self._anonymous_session.host, principal, self._anonymous_session.listener))
         return 0 if lifetime_ms == math.inf else int(lifetime_ms)
 

@@ -83,6 +83,7 @@ async def test_features_have_ranges(version: int, lowest: int) -> None:
         ("share.version", lowest, 2),
         ("streams.version", lowest, 1),
         ("transaction.version", lowest, 2),
+        ("metadata.version", 7, 33),
     ]
     finalized, *_ = response.finalized_features
     assert (finalized.name, finalized.min_version_level, finalized.max_version_level) == ("group.version", 1, 1)
@@ -150,9 +151,9 @@ async def test_a_feature_waits_for_the_last_worker_of_an_older_version(worker: D
     valkey.command("ZADD", keys.beats, int(time.time() * 1000) + 60_000, 9)
     valkey.command("HINCRBY", keys.versions, "workers", 1)
     await worker.engine.workers.refresh()
-    assert await finalized() == ({"group.version": 1}, 1)
+    assert await finalized() == ({"group.version": 1, "metadata.version": 33}, 1)
     valkey.command("HDEL", keys.workers, 9)
     valkey.command("HINCRBY", keys.versions, "workers", 1)
     await worker.engine.workers.refresh()
     levels = {"group.version": 1, "share.version": 2, "streams.version": 1, "transaction.version": 2}
-    assert await finalized() == (levels, 6)
+    assert await finalized() == (levels | {"metadata.version": 33}, 6)

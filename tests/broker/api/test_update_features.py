@@ -32,7 +32,8 @@ async def check_that_only_finalized_levels_are_accepted(worker: DirectWorker) ->
 async def test_only_the_finalized_level_is_accepted(worker: DirectWorker) -> None:
     assert (await check_that_only_finalized_levels_are_accepted(worker))["transaction.version"] == 2
     assert "The level stays 2" in (await update(worker, "transaction.version", 1, SAFE_DOWNGRADE)).error_message
-    assert "It has group.version, " in (await update(worker, "metadata.version", 33)).error_message
+    assert "The level stays 33" in (await update(worker, "metadata.version", 30, SAFE_DOWNGRADE)).error_message
+    assert "It has group.version, " in (await update(worker, "kraft.version", 1)).error_message
 
 
 async def test_an_upgrade_names_the_worker_of_an_older_version(
@@ -42,5 +43,6 @@ async def test_an_upgrade_names_the_worker_of_an_older_version(
     monkeypatch.setattr(older, "_features", lambda: (("group.version", 1), ("share.version", 1)))
     await older.register("127.0.0.1", 19_093)
     await workers[0].engine.workers.refresh()
-    assert await check_that_only_finalized_levels_are_accepted(workers[0]) == {"group.version": 1, "share.version": 1}
+    levels = await check_that_only_finalized_levels_are_accepted(workers[0])
+    assert levels == {"group.version": 1, "share.version": 1, "metadata.version": 33}
     assert "127.0.0.1:19093 does not support it" in (await update(workers[0], "share.version", 2)).error_message
