@@ -57,7 +57,10 @@ def test_kafka_reassign_partitions(run: Run, topic: str, tmp_path: Path) -> None
 
 
 def test_kafka_features(run: Run) -> None:
-    assert re.search(r"transaction.version .* FinalizedVersionLevel: 2 ", run("FeatureCommand", "describe"))
+    described = run("FeatureCommand", "describe")
+    assert re.search(r"transaction.version .* FinalizedVersionLevel: 2 ", described)
+    assert re.search(r"metadata.version .* 3.3-IV3 .* FinalizedVersionLevel: 4.4-IV2", described)
+    assert "was upgraded to 33" in run("FeatureCommand", "upgrade", "--feature", "metadata.version=33")
     assert "was upgraded to 2" in run("FeatureCommand", "upgrade", "--feature", "transaction.version=2")
     assert "can be upgraded" in run("FeatureCommand", "upgrade", "--feature", "group.version=1", "--dry-run")
     assert "levels 0-1" in run("FeatureCommand", "upgrade", "--feature", "group.version=2", fails=True)
