@@ -128,7 +128,7 @@ def check_voters(report: QuorumReport) -> Iterable[Finding]:
             "voters",
             f"there are {len(voters)} voters",
             f"they tolerate no more failures than {len(voters) - 1}",
-            "redbroker cluster add-voter, or remove-voter",
+            "redbroker cluster add-voter HOST:PORT, or remove-voter",
         )
     count_by_host = Counter(parse_address(address).host for address in voters.values())
     [(host, voters_on_host)] = count_by_host.most_common(1)
@@ -172,7 +172,7 @@ def check_copies(state: QuorumState, copies: Mapping[str, float | str]) -> Itera
             "voters",
             "Redis still selects the masters",
             "acks=all stops while a copy is missing",
-            "redbroker cluster adopt --finish",
+            "redbroker cluster adopt URL --voters VOTERS --finish",
         )
     for index, shard in enumerate(state.shards):
         yield from _check_shard(f"shard {index}", shard, state.copies_min, copies)
