@@ -332,7 +332,7 @@ def _extract_reason(error_message: str) -> str:
         return "the host name is not valid"
     if "InvalidContentType" in error_message:
         return "the server does not use TLS, so its address must begin with http://"
-    inner_messages = re.findall(r'(?:message|error): "([^"]+)"', error_message)
+    inner_messages: list[str] = re.findall(r'(?:message|error): "([^"]+)"', error_message)
     if inner_messages:
         return inner_messages[-1]
     if "IncompleteMessage" in error_message or "UnexpectedEof" in error_message:
