@@ -9,8 +9,9 @@ from itertools import islice
 import orjson
 from markupsafe import Markup, escape
 
+from redbroker.base.text_files import CONTROL_BYTES
 from redbroker.console.search.columns import build_field_column
-from redbroker.console.values import CONTROL_BYTES, PREVIEW_CHARS, DisplayedBytes
+from redbroker.console.values import PREVIEW_CHARS, DisplayedBytes
 
 TOKENS_MAX = 10_000
 """The text after so many tokens has no colours. Browsers become slow with many more elements."""

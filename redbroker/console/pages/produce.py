@@ -13,6 +13,7 @@ from starlette.routing import Route
 
 from redbroker.admin.cluster import DELIVERY_TIMEOUT_MS
 from redbroker.base.errors import KafkaError, UsageError
+from redbroker.base.text_files import CONTROL_BYTES
 from redbroker.client.producer.producer import Producer
 from redbroker.console.access import Permission
 from redbroker.console.context import get_console, get_user, load_topic
@@ -20,7 +21,7 @@ from redbroker.console.faults import format_error, get_http_status
 from redbroker.console.forms import read_form
 from redbroker.console.pages.message import MESSAGE_PATH, get_partition_and_offset, read_message
 from redbroker.console.rendering import render_page
-from redbroker.console.values import CONTROL_BYTES, display_bytes
+from redbroker.console.values import display_bytes
 from redbroker.wire.record_set import Record
 
 if TYPE_CHECKING:
