@@ -40,6 +40,7 @@ Partition: rb:{TOPIC:PARTITION}:…
         since            first offset of this epoch              bumped       when it began, until replicas have it
         cleaned          first offset that is not compacted      cleaned_written  `written` at this offset
         tombstones       how many the last compaction kept       swapped      its lease holder
+        end_tombstones   in place of `tombstones`, if it has compacted the last batch, see lua/compact_swap.lua
         dirty_since      when the janitor first saw a batch that is not compacted, see lua/dirty_bytes.lua
         horizons         "<offset>:<ms> …": tombstones before this offset were compacted at this time
         resent           "<first>-<last> …": offsets of dead letters that were resent or dismissed

@@ -43,6 +43,8 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 BACKOFF_MS_MIN = 20
 """Kafka allows a log.cleaner.backoff.ms of 0, which would keep Redis busy."""
+COSTLY_WAIT_MS = 7 * 86_400_000
+"""How long a few dirty records of a large partition wait, even if `segment.ms` is shorter. It is its default."""
 
 
 class DirtyState(NamedTuple):
@@ -67,10 +69,14 @@ class DirtyState(NamedTuple):
         return max(0, self.ready - max(self.cleaned_written, self.trimmed))
 
     @property
+    def clean_bytes(self) -> int:
+        """The bytes that earlier compactions have kept. The next one must rewrite them."""
+        return max(0, self.cleaned_written - self.trimmed)
+
+    @property
     def ratio(self) -> float:
         """The dirty share of the log, for min.cleanable.dirty.ratio."""
-        clean_bytes = max(0, self.cleaned_written - self.trimmed)
-        return self.dirty_bytes / max(1, clean_bytes + self.dirty_bytes)
+        return self.dirty_bytes / max(1, self.clean_bytes + self.dirty_bytes)
 
 
 class Janitor:
@@ -203,8 +209,7 @@ class Janitor:
     async def check_dirty_ratio(self, partition: Partition) -> float | None:
         """Return the share of a partition that is not compacted, if it needs a compaction now; otherwise None.
 
-        It needs one if tombstones have expired, if a record has waited for segment.ms or max.compaction.lag.ms, or if
-        enough is dirty.
+        It needs one if tombstones have expired, if a record has waited long enough, or if enough is dirty.
         """
         topic = partition.topic
         keys = partition.keys
@@ -219,7 +224,7 @@ class Janitor:
         # The last horizon has the time of the last compaction. The tombstones that it has kept age from then on.
         if state.tombstones and horizons and state.now_ms - horizons[-1].time_ms > topic.delete_retention_ms:
             return state.ratio
-        if state.waited_ms >= topic.dirty_wait_ms:
+        if state.waited_ms >= self._choose_wait_ms(topic, state):
             return state.ratio
         if state.first_ms < 0:
             return None
@@ -228,6 +233,16 @@ class Janitor:
         if is_overdue or (has_enough_bytes and state.ratio > topic.min_cleanable_dirty_ratio):
             return state.ratio
         return None
+
+    def _choose_wait_ms(self, topic: Topic, state: DirtyState) -> int:
+        """Return for how long the dirty records of a partition may wait for a compaction.
+
+        Many users of Kafka set a short `segment.ms`. That must not rewrite a large partition in every round.
+        """
+        is_small = state.clean_bytes < self._settings.compaction_dirty_bytes_min
+        if is_small or state.ratio > topic.min_cleanable_dirty_ratio:
+            return topic.dirty_wait_ms
+        return min(max(topic.dirty_wait_ms, COSTLY_WAIT_MS), topic.max_compaction_lag_ms)
 
     async def compact_one(self, partition: Partition) -> bool:
         """Compact one partition now, until all its keys were read. Returns False if that failed.

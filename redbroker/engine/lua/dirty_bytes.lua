@@ -12,11 +12,12 @@
 -- ARGV     topic_id lag_ms:int
 -- RETURNS  now written trimmed cleaned_written ready first_ms tombstones horizons waited_ms
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock epoch_at write_times
+-- USES     wrong_topic clock allow_when_full epoch_at write_times
 
-local id, log_start, log_end, written, trimmed, cleaned, cleaned_written, tombstones, horizons, stable, dirty_since =
+local id, log_start, log_end, written, trimmed, cleaned, cleaned_written, tombstones, horizons, stable, dirty_since,
+  end_tombstones =
   unpack(redis.call('HMGET', state, 'id', 'start', 'next', 'written', 'trimmed', 'cleaned', 'cleaned_written',
-    'tombstones', 'horizons', 'stable', 'dirty_since'))
+    'tombstones', 'horizons', 'stable', 'dirty_since', 'end_tombstones'))
 if id ~= topic_id then return wrong_topic(id) end
 local now = clock()
 local ready = tonumber(written)
@@ -38,6 +39,7 @@ local entry = redis.call('XRANGE', log, string.format('%s-%.0f', epoch, first_di
 if entry then
   if not dirty_since then
     dirty_since = string.format('%.0f', now)
+    allow_when_full(state)
     redis.call('HSET', state, 'dirty_since', dirty_since)
   end
   local last_offset = tonumber(string.match(entry[1], '%-(%d+)$'))
@@ -51,4 +53,4 @@ elseif dirty_since then
   redis.call('HDEL', state, 'dirty_since') -- retention has deleted the dirty batches
 end
 return {now, tonumber(written), tonumber(trimmed), tonumber(cleaned_written or 0), ready, first_ms,
-  tonumber(tombstones or 0), horizons or '', waited_ms}
+  tonumber(tombstones or 0) + tonumber(end_tombstones or 0), horizons or '', waited_ms}

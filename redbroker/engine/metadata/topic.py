@@ -60,7 +60,7 @@ class Topic:
     min_cleanable_dirty_ratio: float = field(init=False, compare=False, repr=False)
     min_compaction_lag_ms: int = field(init=False, compare=False, repr=False)
     max_compaction_lag_ms: int = field(init=False, compare=False, repr=False)
-    dirty_wait_ms: int = field(init=False, compare=False, repr=False)  # the longest wait for a compaction
+    dirty_wait_ms: int = field(init=False, compare=False, repr=False)  # the usual wait for a compaction
     delete_retention_ms: int = field(init=False, compare=False, repr=False)
     mirror_source: str = field(init=False, compare=False, repr=False)  # if set, only the mirror appends records
 

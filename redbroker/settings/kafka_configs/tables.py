@@ -389,7 +389,8 @@ TOPIC_CONFIGS: Mapping[str, Config] = {
             LONG,
             default=604_800_000,
             check=make_integer_check(LONG, minimum=1),
-            documentation="Time after which new records of a compacted topic are compacted, however few they are.",
+            documentation="Time after which new records of a compacted topic are compacted. A large partition below "
+            "min.cleanable.dirty.ratio waits at least 7 days.",
             synonyms=["log.roll.ms", Synonym("log.roll.hours", HOUR_MS)],
         ),
         _define_topic_config(

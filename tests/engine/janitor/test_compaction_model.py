@@ -140,6 +140,38 @@ async def test_a_tombstone_in_the_last_batch_empties_the_topic(engine: Engine, c
     assert await read(engine, topic) == {2: (b"bob", b"address")}
 
 
+@pytest.mark.parametrize(
+    ("configs", "wait_ms"),
+    [({}, WEEK_MS), ({"max.compaction.lag.ms": str(DAY_MS)}, DAY_MS), ({"min.cleanable.dirty.ratio": "0"}, 100)],
+)
+async def test_a_short_segment_ms_does_not_rewrite_a_large_topic_for_a_few_records(
+    engine: Engine, clock: Clock, configs: dict[str, str], wait_ms: int
+) -> None:
+    topic = await create(engine, {"segment.ms": "100", **configs})
+    for key in (b"ann", b"bob", b"eve"):
+        await put(engine, topic, (key, bytes(400_000)), time_ms=clock.now_ms)
+    await wait(engine, clock, 100)
+    await wait(engine, clock, 100)
+    await put(engine, topic, (b"ann", None), time_ms=clock.now_ms)
+    compactions = engine.janitor.stats.compactions
+    await wait(engine, clock, wait_ms - 1)
+    assert engine.janitor.stats.compactions == compactions
+    await wait(engine, clock, 1)
+    assert list(await read(engine, topic)) == [1, 2, 3]
+
+
+async def test_an_older_worker_does_not_try_to_remove_the_last_batch(engine: Engine, clock: Clock) -> None:
+    """Up to 0.9, a worker compacts when the field `tombstones` is not 0, and writes no filler."""
+    topic = await create(engine)
+    await put(engine, topic, (b"ann", b"address"), (b"bob", None))
+    await put(engine, topic, (b"eve", None))
+    await wait(engine, clock, WEEK_MS)
+    key = engine.log.partitions.get(topic, 0).keys.state
+    assert await engine.storage.call(key, "HMGET", key, "cleaned", "tombstones") == [b"3", b"0"]
+    await wait(engine, clock, DAY_MS + 1)
+    assert await read(engine, topic) == {0: (b"ann", b"address")}
+
+
 @pytest.mark.parametrize("commit", [True, False])
 async def test_an_open_transaction_holds_the_compaction(engine: Engine, clock: Clock, commit: bool) -> None:
     topic = await create(engine)
