@@ -138,7 +138,7 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                                                    internal topic. Only valid while that is the last commit
                           in <topic>               next offset to read
                           epoch <topic>            leader epoch of the record before
-                          order <topic>            which records after it are done, see streams/tasks/sorted_input.py
+                          order <topic>            which later records are done, see streams/run/tasks/sorted_input.py
                           out <topic> <partition>  next sequence number of the outputs to this partition
                           delivered                number of the last commit whose outputs are in internal topics
                           sent <topic>             stream time up to which it has sent everything to an internal topic
@@ -195,7 +195,7 @@ Cluster: rb:{meta}:…
                    zset     the names that have changed last in these two lists, see metadata/list_copy.py
     group_creators, topic_creators, transactional_id_creators
                    hash     name -> who created it: `User:NAME`, or the address of a client without a login
-    streams        hash     id of a stream application -> JSON of its topology, see streams/description.py
+    streams        hash     id of a stream application -> JSON of its topology, see streams/state/description.py
     renames        hash     old name of a group, or topic and old name -> JSON {to, …}, see groups/renames.py
     deadlines      zset     names of hashes with a field `ends` instead of an expiry, see health/expiry.py
     losses         zset     "<topic> <partition> <offset> <records, or `forgotten`>": a log was truncated to this

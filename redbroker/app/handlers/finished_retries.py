@@ -1,4 +1,4 @@
-"""Deletes the records of retry topics that are done, as streams/tasks/purge.py does for internal topics.
+"""Deletes the records of retry topics that are done, as streams/run/tasks/purge.py does for internal topics.
 
 They have no retention, so that no retry is lost. And if the offsets of a group expire because it has not run for a
 week, it reads its retry topics from their beginning. Then they must contain only what is not done.
