@@ -14,9 +14,11 @@ from redbroker import RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import catalog
 from redbroker.engine.interface import require_redis
+from tests.operations.dead_letters.test_reruns import Service, bury, create_with_record, running, succeed
 from tests.support.command import as_json, command
-from tests.support.servers import Server
+from tests.support.servers import Server, wait_until
 from tests.support.streams import until_settled
+from tests.support.teams import running_teams
 from tests.support.waiting import until
 
 
@@ -112,6 +114,41 @@ def test_an_undecodable_record_is_corrected_or_dismissed(
     assert count_open("orders.dlq") == 0
 
 
+def test_a_job_returns_to_its_queue_once(storage: Server) -> None:
+    app = RedBroker(storage.unix_url)
+    mails = app.queue("mails", value=str, retry=Retry(attempts=1))
+    calls: list[str] = []
+
+    @mails.worker()
+    async def mail(text: str) -> None:
+        calls.append(text)
+        if len(calls) == 1:
+            raise ConnectionError
+
+    with running(app) as portal:
+        portal.call(mails.send, "hello")
+        wait_until(lambda: command("dlq", "show", "mails.dlq").out.count("ConnectionError"))
+        assert as_json("dlq", "retry", "mails.dlq", "--all", "--yes")["sent"] == {"mails": 1}
+        assert as_json("dlq", "retry", "mails.dlq", "--all", "--yes")["sent"] == {}
+        wait_until(lambda: len(calls) >= 2)
+    assert calls == ["hello", "hello"]
+
+
+def test_a_login_corrects_a_record_of_another_team_for_only_its_own_group(tmp_path: Path) -> None:
+    with running_teams(tmp_path) as teams:
+        create_with_record(teams, "b.orders")
+        bury(teams, "a.dead", "b.orders", "a.billing")
+        billing = Service(teams, "b.orders", "a.billing", has_login=True)
+        succeed(teams.redis, "acl add alice -o read --topic b.orders")
+        with running(billing.app):
+            billing.wait_for_calls(1)
+            assert "permission" in teams.user("bob").error("dlq retry a.dead --all --yes")
+            succeed(teams.user("alice"), "dlq retry a.dead 0:0 --yes --value", teams.file("correction", "milk\n"))
+            billing.wait_for_calls(2)
+        assert billing.calls == [(value, "b.orders:0", 1) for value in (b"tea", b"milk")]
+        assert succeed(teams.redis, "consume b.orders") == "tea\n"
+
+
 def sum_digits(storage: Server, numbers: list[int], *, failing: int | None = None) -> int:
     """Run a stream application that fails on a number, or on a digit behind an internal topic. Return its total."""
 
@@ -156,5 +193,6 @@ def test_a_record_that_other_groups_would_get_is_refused_with_the_command_that_s
     assert count_open("dead") == 1
     [proposal] = re.findall(r"have handled a record already, run `(.+)`", result.err)
     assert proposal in preview.err
+    assert find_proposals("ann") == [proposal]
     paste(proposal)
     assert sum_digits(storage, []) == 9
