@@ -11,7 +11,7 @@ import typer
 
 from redbroker.admin.lookups import find_topic
 from redbroker.base.errors import UsageError
-from redbroker.cli.shared import run_with_cluster
+from redbroker.cli.shared import print_note, run_with_cluster
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -32,7 +32,7 @@ def load_correction(
     """Return the value in a file, encoded for the dead letter at `position`. `UsageError` if it would be unreadable."""
     from redbroker.operations.dead_letters.corrections import UnreadableValueError, encode_correction
     from redbroker.operations.dead_letters.letters import read_dead_letters, resolve_span
-    from redbroker.operations.dead_letters.value_formats import find_value_format
+    from redbroker.operations.dead_letters.value_formats import find_value_format, is_text
     from redbroker.operations.records.schema_values import SchemaValues
 
     content = _read_file(file)
@@ -48,7 +48,10 @@ def load_correction(
             return content  # nothing is sent, and the resend reports the missing dead letter
         value_format = await find_value_format(cluster, schemas, dead_letters[0], cluster.is_readable)
         original = dead_letters[0].record
-        return await encode_correction(schemas, original, value_format, content, is_file=True, is_checked=is_checked)
+        value = await encode_correction(schemas, original, value_format, content, is_file=True, is_checked=is_checked)
+        if not value_format.frame and not is_text(value) and content in (value + b"\n", value + b"\r\n"):
+            print_note("The file's last line break is left out. If it belongs to the binary value, add --unchecked.")
+        return value
 
     try:
         corrected = run_with_cluster(settings, encode)

@@ -52,6 +52,8 @@ async def build_correction_form(
         return None
     value_format = await _find_format(request, dead_letter)
     hint = HINTS[value_format.kind]
+    if value_format.original_kind:
+        hint += f" Or it can be {value_format.original_kind}, like the original."
     if rejected is not None:
         return CorrectionForm(
             rejected["value"].replace("\r\n", "\n"),

@@ -37,9 +37,13 @@ async def encode_correction(
 ) -> bytes:
     """Return the value to send for what a user has given. Raises `UnreadableValueError` if it lacks the format.
 
-    If `content` is a text file, what editors add is removed. Binary data stay as they are.
+    If `content` is a text file, what editors and `jq -r` add is removed. Other files stay as they are.
     """
     text = remove_editor_marks(content) if is_file else content
+    shown_bytes = SHOWN_BYTES.fullmatch(text)
+    if shown_bytes and value_format.original_kind == "binary":
+        value_format = ValueFormat("binary")
+    value_format = value_format.choose_for(text)
     is_for_text = value_format.kind in ("json", "text")
     if not is_checked:
         return text if is_for_text and is_text(text) else content
@@ -49,7 +53,7 @@ async def encode_correction(
     if value_format.kind == "text":
         _require_utf8(text)
         return text
-    if shown_bytes := SHOWN_BYTES.fullmatch(text):
+    if shown_bytes:
         content = base64.b64decode(shown_bytes[1])
         text = content
     if value_format.frame:
@@ -59,7 +63,19 @@ async def encode_correction(
         if not schemas.is_on:
             reason = "To use it, set REDBROKER_SCHEMA_REGISTRY_URL."
         raise UnreadableValueError(f"The value is plain JSON, but the topic seems to need a schema. {reason}")
-    return content
+    return text if _is_saved_as_text(content, text, bytes(original.value or b"")) else content
+
+
+def _is_saved_as_text(content: bytes, text: bytes, original: bytes) -> bool:
+    """Return whether `text`, and not the whole `content` of a file, is the correction of a binary value.
+
+    Binary data can be UTF-8. Then `dlq show` prints them as a string, and `jq -r` adds a line end to that.
+    """
+    try:
+        content.decode()
+    except UnicodeDecodeError:
+        return False
+    return text.endswith(b"\n") or not original.endswith(b"\n")
 
 
 def remove_editor_marks(content: bytes) -> bytes:

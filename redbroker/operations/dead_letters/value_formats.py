@@ -47,6 +47,14 @@ class ValueFormat(NamedTuple):
     """The schema, if `kind` is `schema`."""
     may_have_schema: bool = False
     """Whether the values seem to have a schema that could not be loaded."""
+    original_kind: Kind | None = None
+    """`text` or `binary`, if a reader has decoded such an original. Then a correction may be like it, too."""
+
+    def choose_for(self, correction: bytes) -> ValueFormat:
+        """Return the format against which a correction is checked: that of the original if it has it, or this one."""
+        if self.original_kind and self.original_kind == _classify(correction, counts_scalars=False):
+            return ValueFormat(self.original_kind)
+        return self
 
 
 async def find_value_format(
@@ -60,10 +68,28 @@ async def find_value_format(
 
     `within_s` limits each wait for the schema registry.
     """
-    original = dead_letter.record
-    topic_name = dead_letter.history.topic
     cause = dead_letter.get_failure_header("cause")
     decoding_error = cause if DECODING_ERROR.match(cause) else ""
+    value_format = await _find_topic_format(cluster, schemas, dead_letter, decoding_error, may_read, within_s)
+    if decoding_error or _has_schema_id(dead_letter.record) or value_format.kind == "binary":
+        return value_format
+    original_kind = _classify(dead_letter.record.value, counts_scalars=False)
+    if original_kind in ("json", value_format.kind):
+        return value_format
+    return value_format._replace(original_kind=original_kind)
+
+
+async def _find_topic_format(
+    cluster: Cluster,
+    schemas: SchemaValues,
+    dead_letter: DeadLetter,
+    decoding_error: str,
+    may_read: Callable[[str], bool],
+    within_s: float | None,
+) -> ValueFormat:
+    """Return the format that most values of the dead letter's topic have, or that the error asks for."""
+    original = dead_letter.record
+    topic_name = dead_letter.history.topic
     others = await _read_other_records(cluster, dead_letter) if may_read(topic_name) else []
     registry_problem = await schemas.load([original, *others], within_s)
 

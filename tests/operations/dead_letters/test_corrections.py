@@ -171,8 +171,47 @@ def test_encoded_bytes_need_no_registry(shop: Shop, name: str, monkeypatch: pyte
             assert shop.send_with_command(content) == ""
         monkeypatch.delenv("REDBROKER_SCHEMA_REGISTRY_URL")
         assert "set REDBROKER_SCHEMA_REGISTRY_URL" in shop.send_with_command(FIXED_JSON)
-        assert shop.send_with_command(encoded) == ""
-        shop.expect(FIXED, FIXED, FIXED)
+        assert shop.send_with_command(shown) == ""
+        assert shop.send_with_command(encoded, "--unchecked") == ""
+        shop.expect(*[FIXED] * 4)
+
+
+@pytest.mark.parametrize("name", ["avro", "protobuf", "json-schema"])
+def test_an_encoded_value_can_be_saved_by_jq(shop: Shop, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    with shop.run(FORMATS[name]):
+        _, encoded = shop.topic.encode(None, FIXED)
+        assert shop.send_with_command(encoded + b"\n") == ""
+        monkeypatch.delenv("REDBROKER_SCHEMA_REGISTRY_URL")
+        assert shop.send_with_command(encoded + b"\n") == ""
+        shop.expect(FIXED, FIXED)
+
+
+@pytest.mark.parametrize(
+    ("original", "sent_by_file"),
+    [
+        (b"\2a", {b"\2b\n": b"\2b", b"\2c": b"\2c", b"\xff\n": b"\xff\n"}),
+        (b"\2a\n", {b"\2b\n\n": b"\2b\n", b"\2c\n": b"\2c\n"}),
+    ],
+    ids=["plain", "line end"],
+)
+def test_a_binary_file_loses_only_an_added_line_end(
+    shop: Shop, original: bytes, sent_by_file: dict[bytes, bytes]
+) -> None:
+    with shop.run(Format(bytes, good=b"\1", wrong=original)):
+        for content in sent_by_file:
+            assert shop.send_with_command(content) == ""
+        shop.expect(*sent_by_file.values())
+
+
+@pytest.mark.parametrize("way", ["command", "console"])
+@pytest.mark.parametrize(("original", "fixed"), [(b"tea", b"cake"), (b"\xfe", b"\xff")], ids=["text", "binary"])
+def test_a_correction_can_be_like_its_original_among_json(shop: Shop, original: bytes, fixed: bytes, way: str) -> None:
+    send = shop.send_with_command if way == "command" else shop.send_with_console
+    with shop.run(Format(bytes, good=b"{}", wrong=original)):
+        shop.portal.call(shop.topic.send, b"[]")
+        assert "not JSON" in send(b'{"a": 1,}')
+        assert send(fixed) == ""
+        shop.expect(b"[]", fixed)
 
 
 def test_a_schema_id_stays_in_its_header(shop: Shop) -> None:
