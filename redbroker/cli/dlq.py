@@ -104,8 +104,17 @@ def _list_topics(settings: Settings, output: Format) -> None:
 
 
 def _list_newest(settings: Settings, topic_name: str, count: int, output: Format) -> None:
-    """Print the newest `count` dead letters of a topic."""
-    rows = run_with_cluster(settings, lambda cluster: _load_newest(cluster, topic_name, count))
+    """Print the newest `count` dead letters of a topic. Below a table, a note says if there are more."""
+    from redbroker.operations.dead_letters.letters import count_by_state
+
+    async def load_rows_and_total(cluster: Cluster) -> tuple[list[dict[str, Any]], int]:
+        newest_rows = await _load_newest(cluster, topic_name, count)
+        if output is Format.JSON or not newest_rows:
+            return newest_rows, 0
+        counts = await count_by_state(cluster, await find_topic(cluster, topic_name))
+        return newest_rows, sum(counts.values())
+
+    rows, total = run_with_cluster(settings, load_rows_and_total)
     if output is Format.TEXT:
         rows = [
             {
@@ -121,6 +130,8 @@ def _list_newest(settings: Settings, topic_name: str, count: int, output: Format
             for row in rows
         ]
     print_rows(rows, output, if_empty=f"{topic_name} has no dead letters")
+    if total > count:
+        print_note(f"this shows only the newest {len(rows):,} of {total:,} dead letters; for all, use --count {total}")
 
 
 async def _load_newest(cluster: Cluster, topic_name: str, count: int) -> list[dict[str, Any]]:

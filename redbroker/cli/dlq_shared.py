@@ -49,10 +49,10 @@ def report_findings(findings: Findings, *, allows_repeats: bool) -> None:
     if findings.refusal:
         raise UsageError(f"Nothing was sent. {findings.refusal}")
     if repeats and not allows_repeats:
-        raise UsageError(
-            f"Nothing was sent. {' '.join(repeats)} Fix: close a dead letter whose work is done with"
-            " `redbroker dlq dismiss`. To repeat the work on purpose, add --force."
-        )
+        advice = "To repeat the work on purpose, add --force."
+        if findings.has_open_repeat:
+            advice = f"Fix: close an open dead letter whose work is done with `redbroker dlq dismiss`. {advice}"
+        raise UsageError(f"Nothing was sent. {' '.join(repeats)} {advice}")
     for repeat in repeats:
         print_note(escape_controls(repeat))
 

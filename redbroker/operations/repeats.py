@@ -51,6 +51,8 @@ class Findings:
     """Why a group would handle a record twice. Send only if the user insists."""
     open_letter: RecordPosition | None = None
     """An open dead letter of a record that is to run again."""
+    has_open_repeat: bool = False
+    """Whether one of `repeats` is about an open dead letter, which the user can dismiss instead."""
 
     @property
     def refusal(self) -> str:
@@ -224,6 +226,7 @@ def _add_repetitions(
             continue
         if STREAM_WARNING in outcome.repair_warning and STREAM_WARNING not in findings.notes:
             findings.notes.append(STREAM_WARNING)
+        earlier_count = len(findings.repeats)
         if outcome.state in UNFINISHED_STATES:
             findings.repeats.append(
                 f"{origin} was sent to the group {letter.group} again after it became {letter.position}, or still"
@@ -235,6 +238,8 @@ def _add_repetitions(
             findings.repeats.append(f"The group {letter.group} has not finished {origin}, so it would handle it twice.")
         elif outcome.detail in (NOT_COMMITTED, MAYBE_HANDLED_AGAIN):
             positions_by_doubt[outcome.detail].append(letter.position)
+        if len(findings.repeats) > earlier_count and evidence.letter_states.get(letter.position) == "open":
+            findings.has_open_repeat = True
     for doubt, positions in positions_by_doubt.items():
         names = ", ".join(map(str, positions))
         findings.notes.append(f"A resend of {names} may repeat work. {doubt}")

@@ -98,6 +98,14 @@ def test_an_app_handles_a_resent_dead_letter(storage: Server) -> None:
     assert as_json("dlq", "list") == [{"topic": "visits.dlq", "waiting": 0, "resent": 1, "dismissed": 0}]
 
 
+def test_a_list_says_that_it_leaves_dead_letters_out(bury: Any) -> None:
+    bury(22)
+    partial = command("dlq", "list", "dead")
+    assert "only the newest 20 of 22 dead letters" in partial.err
+    complete = command("dlq", "list", "dead", *partial.err.split()[-2:])
+    assert (len(complete.lines) - len(partial.lines), complete.err) == (2, "")
+
+
 def test_the_newest_letters_are_listed(bury: Any) -> None:
     bury(30)
     rows = as_json("dlq", "list", "dead", "-n", "3")

@@ -92,7 +92,9 @@ def test_a_finished_repair_is_not_announced_as_work(shop: Shop) -> None:
     commands = shop.teams.redis
     commands.out(RESEND)
     assert shop.serve() == {"billing": 1}
-    assert "redbroker dlq dismiss" in commands.error(RESEND)
+    refusal = commands.error(RESEND)
+    assert "add --force" in refusal
+    assert "dlq dismiss" not in refusal  # it would do nothing
 
     preview = commands("dlq resend orders.billing.retry-0 --all --dry-run")
     assert "resend 0 records" in preview.out + preview.err
@@ -117,6 +119,9 @@ def test_a_resend_to_all_groups_warns_and_its_other_dead_letters_are_not_sent_ba
     assert "was sent to the group mail again" in commands.error(resend_other)
     assert shop.serve() == {"billing": 1, "mail": 1}
     assert "mail has handled orders:0:0" in commands.error(resend_other)
+    assert "redbroker dlq dismiss" in commands.error(resend_other)
+    assert commands.json("dlq dismiss mail.dlq 0:0 --yes")["dismissed"] == 1
+    assert "dlq dismiss" not in commands.error("dlq retry mail.dlq 0:0 --yes")
 
     for option in ("--dry-run", "--yes"):
         result = commands(f"dlq resend billing.dlq 0:0 {option}")
