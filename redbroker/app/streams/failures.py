@@ -178,7 +178,14 @@ class StreamFailures(Failures):
             log.error("%s cannot be processed and is skipped: %s", name, reason, exc_info=exc_info)
             release_frames(error)
             return None
-        log.error("%s is now a dead letter (redbroker dlq list %s): %s", name, dlq, reason, exc_info=exc_info)
+        log.error(
+            "%s is now a dead letter of the group %r (redbroker dlq list %s): %s",
+            name,
+            self._application_id,
+            dlq,
+            reason,
+            exc_info=exc_info,
+        )
         history = parse_history(record if own_sources else record._replace(headers=()))
         headers = build_failure_headers(record, error, self._application_id, before=history._replace(attempts=0))
         release_frames(error)
