@@ -143,7 +143,8 @@ async def test_every_change_has_a_line(alice: Alice) -> None:
     assert not await alice("MarkResent", topic="orders", holder="h")
     letters = [{"partition": 0, "offset": 0}]
     assert await alice("MarkResent", topic="orders", holder="h", letters=letters) == "resend dead letters orders 1 0:0"
-    assert await alice("MarkDismissed", topic="orders", holder="h", letters=letters) == "dismiss dead letters orders 1"
+    dismissal = await alice("MarkDismissed", topic="orders", holder="h", letters=letters)
+    assert dismissal == "dismiss dead letters orders 1 0:0"
 
     await engine.groups.share_heartbeat("jobs", ShareHeartbeat("m", 0, topics=("orders",)))
     await engine.groups.share_heartbeat("jobs", ShareHeartbeat("m", -1))

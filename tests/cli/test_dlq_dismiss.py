@@ -97,8 +97,13 @@ def test_a_wrong_command_line_dismisses_nothing(bury: Any, words: tuple[str, ...
     assert list_states() == [(False, False)]
 
 
-def test_dismissing_is_audited(bury: Any, storage: Server) -> None:
-    bury(3)
+def test_dismissing_is_audited(bury: Any, storage: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    bury(30)
     noted(storage)
     as_json("dlq", "dismiss", "dead", "0:0", "0:2", "--yes")
-    assert noted(storage) == ["dismiss dead letters dead 2"]
+    assert noted(storage) == ["dismiss dead letters dead 2 0:0 0:2"]
+
+    monkeypatch.setattr(dismissing, "CHUNK_SIZE", 8)
+    as_json("dlq", "dismiss", "dead", "--all", "--yes")
+    first_positions = " ".join(f"0:{offset}" for offset in (1, *range(3, 22)))
+    assert noted(storage) == [f"dismiss dead letters dead 28 {first_positions} ..."]

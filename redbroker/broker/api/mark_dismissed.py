@@ -10,6 +10,7 @@ from typing import Any
 
 from redbroker.broker.api import api, mark_resent
 from redbroker.broker.request_context import RequestContext
+from redbroker.engine.audit.resends import format_positions
 
 # This is no field of MarkResent, because a worker of 0.8 would ignore it, and mark the dead letters as resent.
 API = api(
@@ -26,5 +27,9 @@ API = api(
 @API
 async def mark_dismissed(request: Any, ctx: RequestContext) -> Any:
     """Take, renew or release the lease of the topic, and mark the dead letters of the request as dismissed."""
-    wait_ms = await mark_resent.mark_with_lease(request, ctx, state="dismissed", change="dismiss dead letters")
+    positions = [(dead_letter.partition, dead_letter.offset) for dead_letter in request.letters]
+    listed = format_positions(positions, count=len(positions))
+    wait_ms = await mark_resent.mark_with_lease(
+        request, ctx, state="dismissed", change="dismiss dead letters", positions=listed
+    )
     return API.Response(wait_ms=wait_ms)

@@ -1,4 +1,4 @@
-"""What the audit log says about a resend of dead letters. Commands, the console and workers write the same fields."""
+"""What the audit log says about resent or dismissed dead letters, in commands, the console and workers alike."""
 
 from __future__ import annotations
 
@@ -6,6 +6,14 @@ from collections.abc import Collection, Sequence
 
 LISTED_POSITIONS_MAX = 20
 """So many always fit into one field."""
+
+
+def format_positions(positions: Sequence[tuple[int, int]], *, count: int) -> str:
+    """Return the field `positions` for `count` dead letters, of which `positions` has at least the first ones."""
+    listed = [f"{partition}:{offset}" for partition, offset in positions[:LISTED_POSITIONS_MAX]]
+    if count > len(listed):
+        listed.append("...")
+    return " ".join(listed)
 
 
 def format_resend_details(
@@ -18,10 +26,7 @@ def format_resend_details(
     details = {"letters": str(count)}
     if targets:  # a command of 0.9 does not name them to the worker
         details["to"] = ", ".join(targets)
-    listed = [f"{partition}:{offset}" for partition, offset in positions[:LISTED_POSITIONS_MAX]]
-    if count > len(listed):
-        listed.append("...")
-    details["positions"] = " ".join(listed)
+    details["positions"] = format_positions(positions, count=count)
     if corrected_count:
         details["corrected"] = str(corrected_count)
     return details

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import UsageError
 from redbroker.base.retry_topics import USUAL_DEAD_LETTER_TOPIC
+from redbroker.engine.audit.resends import LISTED_POSITIONS_MAX, format_positions
 from redbroker.operations.dead_letters.lease import hold_lease
 from redbroker.operations.dead_letters.letters import (
     DeadLetter,
@@ -107,6 +108,7 @@ async def dismiss(
     deadline_s = now_s() + seconds_max
     outcome = DismissOutcome(next_offsets=dict(starts))
     chunk: list[tuple[int, int]] = []
+    first_positions: list[tuple[int, int]] = []
     async with hold_lease(sender), cluster.caller.audit_block("dismiss dead letters", topic=topic.name) as audit_fields:
 
         async def flush_chunk() -> None:
@@ -114,6 +116,8 @@ async def dismiss(
                 await sender.mark_dismissed(chunk)
                 outcome.dismissed += len(chunk)
                 audit_fields["letters"] = str(outcome.dismissed)
+                first_positions.extend(chunk[: LISTED_POSITIONS_MAX - len(first_positions)])
+                audit_fields["positions"] = format_positions(first_positions, count=outcome.dismissed)
                 chunk.clear()
 
         marks = await load_marks(cluster, topic)
