@@ -57,7 +57,9 @@ async def test_a_join_is_complete_or_warns(
     assert len(caplog.messages) <= 4
 
 
-async def test_a_dead_letter_returns_to_the_partition_that_librdkafka_has_chosen(valkey: Server) -> None:
+async def test_a_dead_letter_returns_to_the_partition_that_librdkafka_has_chosen(
+    valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
     counted = list[object]()
     fails = [True]
     app = RedBroker(valkey.unix_url, application_id="shop")
@@ -72,6 +74,7 @@ async def test_a_dead_letter_returns_to_the_partition_that_librdkafka_has_chosen
         assert (await asyncio.to_thread(own_process, *words)).code == 0
         await until_settled(app)
     assert len(counted) == len(KEYS)
+    assert "is now a dead letter of the group 'shop' (redbroker dlq list dead)" in caplog.text
 
 
 async def test_the_next_process_knows_the_partitioner_of_the_rows(
