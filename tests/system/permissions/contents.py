@@ -55,7 +55,7 @@ def _load_entries(redis: VirtualRedis, key: bytes) -> list[tuple[bytes, Any]]:
 
 
 def list_changes(before: Contents, after: Contents, now_s: float) -> list[Change]:
-    """Return the entries that differ. A key that was due to expire anyway is no change."""
+    """Return the entries that differ. A key or an id that was due to expire anyway is no change."""
     changes = []
     for key in sorted(before.keys() | after.keys()):
         old_entries = before.get(key, {})
@@ -65,6 +65,14 @@ def list_changes(before: Contents, after: Contents, now_s: float) -> list[Change
         for entry in sorted(old_entries.keys() | new_entries.keys()):
             change = Change(key, entry, old_entries.get(entry), new_entries.get(entry))
             is_rounding = entry == EXPIRY and abs((change.old or 0) - (change.new or 0)) < 0.01
-            if change.old != change.new and not is_rounding:
+            if change.old != change.new and not is_rounding and not _is_expired_id(change, now_s):
                 changes.append(change)
     return changes
+
+
+def _is_expired_id(change: Change, now_s: float) -> bool:
+    """Return whether a change removes the id of a job that has been in its log for two minutes: see lib/delayed.lua."""
+    if not change.key.endswith(":delayed") or change.entry == EXPIRY or change.new is not None:
+        return False
+    appended_ms = float(change.old) - 1e15  # negative while the job is delayed
+    return 0 <= appended_ms <= 1_000 * (now_s - 120)
