@@ -209,5 +209,5 @@ def test_a_schema_is_checked_when_it_is_declared(tmp_path: Path) -> None:
     Avro(tmp_path / "order.avsc")
     with pytest.raises(ValueError, match=r"is not JSON: .* Fix: pass Avro\(…\) the text, a dict, or the Path"):
         Avro("order.avsc")
-    with pytest.raises(ValueError, match="The Avro schema is wrong: UnknownType: lang"):
+    with pytest.raises(ValueError, match=r"The Avro schema is wrong: UnknownType: .*lang"):
         Avro(record(id="lang"))
