@@ -206,7 +206,8 @@ def _find_master_problems(master: Master) -> Iterator[Problem]:
     if master.evicted:
         effect = f"It was full, and has deleted {format_count(master.evicted, 'key')}."
         yield build_problem("bad", "has lost data", effect, fix=f"set maxmemory-policy noeviction {IN_SETTINGS}")
-    reason = f"because {master.share:.0%} of its memory is used. Raise maxmemory, or {FREE_MEMORY_FIX}."
+    other_fix = FREE_MEMORY_FIX.replace("`", "")  # a page shows it as plain text
+    reason = f"because {master.share:.0%} of its memory is used. Raise maxmemory, or {other_fix}."
     # At level 1, producers are slowed down. At level 2, their records are rejected.
     if master.memory_level > 1:
         yield build_problem("bad", "is full", f"New messages are rejected, {reason}")
