@@ -38,7 +38,10 @@ def draw_looks(draw: st.DrawFn) -> list[Look]:
 def compute_promised_ms(looks: Sequence[Look]) -> int:
     """Return the latest time that the others had long enough ago, with nothing written or unread since."""
     now = looks[-1]
-    lags_ms = [max(0, before.others_ms - after.own_ms) for before, after in pairwise(looks) if before.end != after.end]
+    # A look shows the time of a write only if the task has processed it, and nothing after it.
+    processed_ends = {look.end for look in looks if look.is_done}
+    writes = [(before, after) for before, after in pairwise(looks) if before.end != after.end]
+    lags_ms = [max(0, before.others_ms - after.own_ms) for before, after in writes if after.end in processed_ends]
     patience_ms = min(4_000 + 2 * max(lags_ms, default=0), HOUR_MS)
     promised_ms = -1
     for index, look in enumerate(looks):
