@@ -33,7 +33,7 @@ async def test_a_worker_without_async_sends_other_jobs() -> None:
         await t.settle()
         assert not t.failures
         assert seen == ["ann1"]
-        with pytest.raises(RuntimeError, match=r"Fix: `await queue.send\(…\)`"):
+        with pytest.raises(RuntimeError, match="Fix: `await` the call"):
             emails.blocking.send("bob")
 
 
