@@ -67,9 +67,11 @@ async def read(engine: Engine, topic: Topic) -> dict[int, Row]:
         if not result.batches:
             assert offset == result.high_watermark
             return rows
-        for each in result.batches:
-            if not read_header(each.batch).control:
-                rows |= {each.base_offset + one.offset: (one.key or b"", one.value) for one in iter_records(each.batch)}
+        for stored in result.batches:
+            if read_header(stored.batch).control:
+                continue
+            for record in iter_records(stored.batch):
+                rows[stored.base_offset + record.offset] = (record.key or b"", record.value)
         offset = result.batches[-1].next_offset
 
 

@@ -299,8 +299,9 @@ def test_a_changed_function_or_n_changes_the_fingerprint(group: Callable[[RedBro
     def compute_fingerprint(operation: str, *arguments: Any) -> str:
         app = RedBroker(application_id="test")
         getattr(group(app), operation)(*arguments, store="result")
-        [code] = [each.code for each in app.topology.describe().operations() if each.name == "result"]
-        return code
+        operations = app.topology.describe().operations()
+        [result] = [described for described in operations if described.name == "result"]
+        return result.code
 
     grouped = group(RedBroker(application_id="test"))
     for operation in filter(lambda name: hasattr(grouped, name), OPERATIONS):
