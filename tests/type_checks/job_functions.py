@@ -35,6 +35,21 @@ async def main() -> None:
     export.blocking.send(1, 2)  # type: ignore[call-arg]
 
 
+bulk = RedBroker().queue("bulk")
+
+
+@work.function
+@bulk.function(result=True)
+async def compress(job: Job, image: int) -> bytes:
+    return b""
+
+
+async def choose_the_queue() -> None:
+    assert_type(compress.options(queue=bulk).blocking.send(7).result(), bytes)
+    assert_type(await compress(7), bytes)
+    await compress.options(queue="bulk").send("7")  # type: ignore[arg-type]
+
+
 class Session: ...
 
 

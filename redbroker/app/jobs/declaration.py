@@ -135,6 +135,9 @@ class FunctionDeclaration:
 
         If its first parameter is `job: Job`, that gets the current attempt, and senders do not pass it.
 
+        Several queues can declare one function, each with its own options. `send` uses the queue of the top decorator,
+        and `options(queue=…)` chooses another one.
+
         name         the name by which jobs call the function. Default: its own name, without its module
         retry        when to run a failed job again. Default: as for the queue
         timeout_s    time limit of a job. After it, the function is cancelled and fails with a TimeoutError.
@@ -169,11 +172,19 @@ class FunctionDeclaration:
                 raise ValueError(
                     f'{function_name!r} is no name for a function. Fix: name="…", with letters, digits and _.:-'
                 )
-            signature = Signature(function, function_name, supplied)
+            supplied_names = supplied
+            called = function
+            if isinstance(function, JobFunction):  # another queue has declared it
+                supplied_names = supplied or function.signature.supplied
+                # A child process runs an async function only behind a synchronous wrapper, such as a `JobFunction`.
+                if function.signature.needs_job or not own_process:
+                    called = function._function
+                function = function._function
+            signature = Signature(function, function_name, supplied_names)
             scheduled_value = None if every is None else signature.encode((), {})
             function_retry = queue.options.retry if retry is None else retry
             target = Target(
-                function,
+                called,
                 retry=function_retry,
                 timeout_s=parse_time_limit_s(timeout_s),
                 signature=signature,
@@ -186,6 +197,8 @@ class FunctionDeclaration:
                 queue.every(every, scheduled_value, unique=function_name, tz=tz, priority=priority)
             else:
                 warn_of_timetable(every, tz)
-            return JobFunction(queue, function, function_name, signature, options)
+            declared: JobFunction[..., Any, Any] = JobFunction(queue, function, function_name, signature, options)
+            queue._job_functions.append(declared)
+            return declared
 
         return declare if function is None else declare(function)

@@ -2,6 +2,7 @@
 
 await resize.send(7, width=100)                 # a job that calls it
 await resize.options(delay="30m").send(7)       # with the options of `Queue.send`
+await resize.options(queue="bulk").send(7)      # to another queue that declares it
 resize.blocking.send(7)                         # without async
 resize(7)                                       # a call in this process, without a job
 """
@@ -37,18 +38,22 @@ class FunctionQueue(AsyncQueue[Any], Protocol):
 
     name: str
     sender: Sender
+    _job_functions: list[JobFunction[..., Any, Any]]
 
 
 class FunctionSender(Generic[P, R]):
     """Sends jobs that call a function with the parameters P and the result R. `JobFunction.options` returns it."""
 
-    def __init__(self, queue: FunctionQueue, signature: Signature, options: Mapping[str, Any]) -> None:
-        self.queue = queue
-        self.signature = signature
-        self._options = options
-        blocking_queue = BlockingQueue(queue, queue.sender)
+    def __init__(self, declared: JobFunction[P, R, Any], chosen_options: Mapping[str, Any]) -> None:
+        self._declared = declared
+        self._chosen_options = chosen_options  # without the defaults, which differ from queue to queue
+        self.queue: FunctionQueue = declared.queue
+        self.signature: Signature = declared.signature
+        options = {**declared._default_options, **chosen_options}
+        self._options: Mapping[str, Any] = options
+        blocking_queue = BlockingQueue(self.queue, self.queue.sender)
         # `blocking` always returns this object, so that the tests of users can patch it.
-        self._blocking: BlockingFunction[P, R] = BlockingFunction(blocking_queue, signature, options)
+        self._blocking: BlockingFunction[P, R] = BlockingFunction(blocking_queue, self.signature, options)
 
     @mark_as_async
     def send(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, SentJob[R]]:
@@ -61,22 +66,27 @@ class FunctionSender(Generic[P, R]):
         """
         return self.queue.send(self.signature.encode(args, kwargs), **self._options)
 
-    def options(self, **options: Unpack[SendOptions]) -> FunctionSender[P, R]:
+    def options(
+        self, *, queue: str | FunctionQueue | None = None, **options: Unpack[SendOptions]
+    ) -> FunctionSender[P, R]:
         """Return a sender whose jobs have these options of `Queue.send`. This object does not change.
 
             await resize.options(delay="30m", unique="image-7").send(7)
 
         The options are `key`, `headers`, `delay`, `at`, `unique`, `priority`, `result`, `every` and `tz`. Raises
         TypeError for another one.
+
+        `queue` is another queue that declares this function, or its name. The options of that declaration then apply.
+        Raises ValueError if the queue does not declare the function.
         """
         if unknown_names := options.keys() - OPTION_NAMES:
-            valid_names = ", ".join(sorted(OPTION_NAMES))
+            valid_names = ", ".join(sorted({*OPTION_NAMES, "queue"}))
             raise TypeError(f"{min(unknown_names)} is no option of a job. Fix: use one of {valid_names}.")
-        merged_options = dict(self._options)
+        merged_options = dict(self._chosen_options)
         if options.get("every") is not None:
             merged_options["result"] = False  # a schedule has no result, even if the function was declared with one
         merged_options.update(options)
-        return FunctionSender(self.queue, self.signature, merged_options)
+        return FunctionSender(self._declared._find_in_queue(queue), merged_options)
 
     @property
     def blocking(self) -> BlockingFunction[P, R]:
@@ -122,9 +132,33 @@ class JobFunction(FunctionSender[P, R], Generic[P, R, T]):
         options: Mapping[str, Any],
     ) -> None:
         functools.update_wrapper(self, function, updated=())
-        super().__init__(queue, signature, options)
+        self.queue = queue
+        self.signature = signature
         self.name = name
         self._function = function
+        self._default_options = options
+        super().__init__(self, {})
+
+    def _find_in_queue(self, queue: str | FunctionQueue | None) -> JobFunction[P, R, T]:
+        """Return this function as `queue` declares it, or itself for None. Raises ValueError if the queue does not."""
+        if queue is None:
+            return self
+        queues = self.queue.sender.app.queues
+        chosen_queue = queues.get(queue) if isinstance(queue, str) else queue
+        declarations = self._list_declarations(chosen_queue)
+        if not declarations:
+            valid_names = [name for name in queues if self._list_declarations(queues[name])]
+            raise ValueError(
+                f"Queue {getattr(queue, 'name', queue)!r} does not declare {self.name}. Fix: choose from {valid_names},"
+                " or add the decorator `@queue.function` of that queue to the function."
+            )
+        # A queue can declare one function under several names.
+        return next((declared for declared in declarations if declared.name == self.name), declarations[0])
+
+    def _list_declarations(self, queue: object) -> list[JobFunction[P, R, T]]:
+        """Return the declarations of this Python function in a queue, and none for anything that is not a queue."""
+        declarations = getattr(queue, "_job_functions", [])
+        return [declared for declared in declarations if declared._function == self._function]
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call the function here and now, without a job, hooks, retries or a time limit. Its exceptions pass through.

@@ -65,6 +65,7 @@ if TYPE_CHECKING:
     from uuid import UUID
 
     from redbroker.app.calls.handler_types import WorkerDecorator
+    from redbroker.app.jobs.function import JobFunction
     from redbroker.app.jobs.job import Job
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.sending.sender import Sender
@@ -126,6 +127,7 @@ class Queue(Generic[V]):
             CONCURRENCY if concurrency is None else concurrency,
             DRAIN_S if drain_s is None else to_seconds("drain_s", drain_s),
         )
+        self._job_functions: list[JobFunction[..., Any, Any]] = []
         self._has_function_options = concurrency is not None or drain_s is not None
         self._stores_calls = False  # Django's backend sets this, to store the value of each job with its state
         self._waiting_jobs = WaitingJobs(sender, options)

@@ -52,10 +52,10 @@ class Signature:
         parameters = list(resolve_signature(function).parameters.values())
         job_parameters = (parameter.name for parameter in parameters if is_job_annotation(parameter.annotation))
         self._job_parameter = next(job_parameters, None)
-        self._supplied = self._parse_supplied(supplied, parameters)
-        self._may_lack_supplied = is_decorated(function) and not self._supplied
+        self.supplied = self._parse_supplied(supplied, parameters)
+        self._may_lack_supplied = is_decorated(function) and not self.supplied
         # A sender passes all parameters but the `Job` and the supplied ones.
-        unsent_names = {self._job_parameter, *self._supplied}
+        unsent_names = {self._job_parameter, *self.supplied}
         sent_parameters = [parameter for parameter in parameters if parameter.name not in unsent_names]
         self._sent_signature = inspect.Signature(sent_parameters)
         self._positional_names = [parameter.name for parameter in sent_parameters if parameter.kind in POSITIONAL_KINDS]
@@ -96,7 +96,7 @@ class Signature:
     def _choose_passed_by_position(self, parameters: list[Parameter]) -> list[Parameter]:
         """Return the parameters that a worker passes by position. It passes all others by name."""
         positional = [parameter for parameter in parameters if parameter.kind in POSITIONAL_KINDS]
-        if self._supplied:
+        if self.supplied:
             positional = self._list_safe_by_position(positional)
         if self._needs_positions:
             return positional
@@ -113,7 +113,7 @@ class Signature:
         follows_supplied = False
         for parameter in positional:
             needs_position = parameter.kind is Parameter.POSITIONAL_ONLY or self._var_positional is not None
-            if parameter.name in self._supplied:
+            if parameter.name in self.supplied:
                 follows_supplied = True
             elif needs_position or not follows_supplied:
                 safe_parameters.append(parameter)
@@ -122,7 +122,7 @@ class Signature:
     def _check_parameters(self, parameters: list[Parameter]) -> None:
         """Raise TypeError if a default is a `Field` of pydantic, or if the first parameter is `self`."""
         for parameter in parameters:
-            if isinstance(parameter.default, FieldInfo) and parameter.name not in self._supplied:
+            if isinstance(parameter.default, FieldInfo) and parameter.name not in self.supplied:
                 raise TypeError(
                     f"{self._name} would get a Field as {parameter.name}. Fix:"
                     f" `{parameter.name}: Annotated[…, Field(…)] = default`."
@@ -146,7 +146,7 @@ class Signature:
         if self._var_keyword is not None:
             extra_keywords = arguments.pop(self._var_keyword, {})
             # The items of **kwargs go into the same dict, so they must not have the name of a parameter.
-            taken_names = {self._job_parameter, self._var_positional, *self._positional_names, *self._supplied}
+            taken_names = {self._job_parameter, self._var_positional, *self._positional_names, *self.supplied}
             if conflicts := extra_keywords.keys() & taken_names:
                 raise TypeError(
                     f"{self._name}(): {min(conflicts)!r} is the name of a parameter. Fix: use another name."
@@ -199,7 +199,7 @@ class Signature:
             problem = explain_mismatch(error)
             raise UnknownCall(f"The arguments do not fit {self._name}: {problem}.{self._advice}") from error
         arguments: dict[str, Any] = call["arguments"]
-        if self._supplied and not self._supplied.isdisjoint(arguments):  # only `**kwargs` lets such a name pass
+        if self.supplied and not self.supplied.isdisjoint(arguments):  # only `**kwargs` lets such a name pass
             raise UnknownCall(f"The arguments do not fit {self._name}: the job has one that is in `supplied`.")
         return arguments
 

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.hosting.host import Host
-    from redbroker.app.jobs.function import JobFunction
+    from redbroker.app.jobs.function import FunctionQueue, JobFunction
     from redbroker.engine.metadata.topic import Topic
 
 
@@ -278,11 +278,16 @@ class AppTest:
         records = await self.records(topic)
         return [record.value for record in records]
 
-    async def jobs(self, function: JobFunction[..., Any, Any]) -> list[dict[str, Any]]:
+    async def jobs(
+        self, function: JobFunction[..., Any, Any], *, queue: str | FunctionQueue | None = None
+    ) -> list[dict[str, Any]]:
         """Return the arguments of all jobs of a function, by name: first those in its queue, then the delayed ones.
 
-        assert await t.jobs(resize) == [{"image": 7}]
+            assert await t.jobs(resize) == [{"image": 7}]
+
+        For the jobs that were sent to another queue with `options(queue=…)`, pass that `queue`.
         """
+        function = function._find_in_queue(queue)
         partitions: list[tuple[Topic, int]] = []
         for name in list_priority_topics(function.queue.name):
             if topic := self.engine.topics.get(name):

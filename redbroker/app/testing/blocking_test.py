@@ -26,7 +26,7 @@ from redbroker.base.background import get_running_loop_or_none
 
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
-    from redbroker.app.jobs.function import JobFunction
+    from redbroker.app.jobs.function import FunctionQueue, JobFunction
     from redbroker.app.topics.declared import TopicOf
     from redbroker.base.durations import Duration
     from redbroker.client.clock import ManualClock
@@ -54,7 +54,9 @@ class AsyncTest(Protocol):
     def backlog(self) -> contextlib.AbstractAsyncContextManager[None]: ...
     async def records(self, topic: Any) -> list[ConsumerRecord]: ...
     async def sent(self, topic: Any) -> list[Any]: ...
-    async def jobs(self, function: JobFunction[..., Any, Any]) -> list[dict[str, Any]]: ...
+    async def jobs(
+        self, function: JobFunction[..., Any, Any], *, queue: str | FunctionQueue | None = None
+    ) -> list[dict[str, Any]]: ...
 
 
 class BlockingAppTest:
@@ -149,9 +151,11 @@ class BlockingAppTest:
         """Return the values of all records of a topic."""
         return self._run_in_app_loop(lambda: self._test.sent(topic))
 
-    def jobs(self, function: JobFunction[..., Any, Any]) -> list[dict[str, Any]]:
-        """Return the arguments of all jobs of a function, by name, whether they have run or not."""
-        return self._run_in_app_loop(lambda: self._test.jobs(function))
+    def jobs(
+        self, function: JobFunction[..., Any, Any], *, queue: str | FunctionQueue | None = None
+    ) -> list[dict[str, Any]]:
+        """Return the arguments of a function's jobs in its own queue, or in `queue`, whether they have run or not."""
+        return self._run_in_app_loop(lambda: self._test.jobs(function, queue=queue))
 
     def _run_with_jobs(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a call of the async test, and return its result. Jobs can run only during such a call.
