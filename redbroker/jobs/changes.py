@@ -35,6 +35,7 @@ from redbroker.jobs.records import (
     wants_result,
 )
 from redbroker.jobs.repeated import call_with_retries
+from redbroker.jobs.scheduled_jobs import send_scheduled_job
 from redbroker.wire.records import build_batch, iter_records, read_header, read_payload
 
 if TYPE_CHECKING:
@@ -275,11 +276,16 @@ class QueueChanges:
         """End the delay of the jobs with this name, or their backoff before a retry. A schedule sends one more job."""
         schedules = self._engine.schedules
         for topic in self.topics:
-            # `fire` fails if another process has changed the schedule since it was read. Then it is read again.
+            # Sending fails if another process has changed the schedule since it was read. Then it is read again.
             while schedule := await schedules.find(topic, name):
-                batch = replace_timestamp(schedule.batch, await self._engine.delayed.now_ms(topic))
-                if await schedules.fire(topic, name, schedule, schedule.next_ms, batch):
+                now_ms = await self._engine.delayed.now_ms(topic)
+                firing = await send_scheduled_job(
+                    schedules, topic, name, schedule, queue=self._queue, due_ms=now_ms, next_ms=schedule.next_ms
+                )
+                if firing == "sent":
                     return "done"
+                if firing == "busy":
+                    break  # its unfinished job has `name` as its unique key, and is found below
                 check_loads()
         outcomes = []
         async for job in self._find_jobs(name):

@@ -22,6 +22,25 @@ def check_unique(unique: object) -> None:
         raise ValueError(f"unique = {unique!r} is wrong: it is a string, as in unique='invoice-42'.")
 
 
+def check_unique_until(unique_until: object, unique: str | None) -> None:
+    """Raise ValueError unless a job with this key can have this `unique_until`."""
+    if unique_until not in ("start", "end"):
+        raise ValueError(f'unique_until = {unique_until!r} is wrong. Fix: write "start" or "end".')
+    if unique_until == "start" and unique is None:
+        raise ValueError("unique_until needs a key. Fix: add one, as in unique='index:42'.")
+
+
+def check_skip_if_busy(every: object, schedule_name: str = "") -> None:
+    """Raise ValueError unless there is a schedule whose name can be the unique key of its jobs."""
+    if every is None:
+        raise ValueError("skip_if_busy needs every=. Fix: remove it. To skip a job that you send, use unique=.")
+    if len(schedule_name.encode(errors="replace")) > UNIQUE_KEY_BYTES_MAX:
+        raise ValueError(
+            f"With skip_if_busy, the name of a schedule has at most {UNIQUE_KEY_BYTES_MAX:,} bytes. Fix: pass a"
+            " shorter one as unique=."
+        )
+
+
 def check_schedule_name(name: str) -> None:
     """Raise KafkaError if Redis cannot store the name of a schedule, because UTF-8 cannot encode it."""
     try:

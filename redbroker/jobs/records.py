@@ -17,7 +17,10 @@ from redbroker.engine.shares.deliveries import JobDelivery, digest_value
 from redbroker.engine.shares.results import TTL_MS, digest
 from redbroker.wire.records import Record
 
-RESERVED_HEADERS = (ID_HEADER, RESULT_HEADER, UNIQUE_HEADER)
+UNIQUE_UNTIL_HEADER = "job-unique-until"
+UNTIL_START = (UNIQUE_UNTIL_HEADER, b"start")
+"""The header of a job with `unique_until="start"`."""
+RESERVED_HEADERS = (ID_HEADER, RESULT_HEADER, UNIQUE_HEADER, UNIQUE_UNTIL_HEADER)
 GENERATED_ID = re.compile(f"[0-9a-f]{{{ID_CHARACTERS}}}")
 """The form of the ids that the SDK generates."""
 NO_OFFSET = -1
@@ -25,6 +28,7 @@ NO_OFFSET = -1
 UNIQUE_PARTITION = 0
 """The partition of the jobs with a unique key, however many the topic has."""
 
+UniqueUntil = Literal["start", "end"]
 Priority = Literal["high", "normal", "low"]
 PRIORITIES: tuple[Priority, ...] = ("high", "normal", "low")
 

@@ -20,10 +20,12 @@ from redbroker.engine.shares.results import second_id
 from redbroker.engine.shares.schedules import Schedule
 from redbroker.engine.shares.shares import EXHAUSTED, REJECTED, Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.jobs.batches import BYTES_MAX, HEADERS_MAX
-from redbroker.jobs.changes import STORE_TIMEOUT_S, QueueChanges, replace_timestamp
+from redbroker.jobs.changes import STORE_TIMEOUT_S, QueueChanges
+from redbroker.jobs.option_rules import check_skip_if_busy
 from redbroker.jobs.origin import Origin, encode_no_result
 from redbroker.jobs.records import NO_OFFSET, list_priority_topics, parse_function_name, wants_result
 from redbroker.jobs.repeated import call_with_retries
+from redbroker.jobs.scheduled_jobs import mark_skip_if_busy, send_scheduled_job
 from redbroker.jobs.store import KEEP_LOCK, split_waiting_jobs
 from redbroker.jobs.timetable import clean_timetable, find_next_time_ms, split_timetable
 from redbroker.wire.record_set import count_headers
@@ -80,7 +82,16 @@ class RedisStore:
     # --- senders -------------------------------------------------------------------------------------------------
 
     async def add(
-        self, topic: Topic, number: int, id: str, data: bytes, due_ms: int, delay_ms: int, unique: str, findable: bool
+        self,
+        topic: Topic,
+        number: int,
+        id: str,
+        data: bytes,
+        due_ms: int,
+        delay_ms: int,
+        unique: str,
+        findable: bool,
+        until_start: tuple[str, ...] = (),
     ) -> str:
         """Store the batch `data` among the delayed records of partition `number`, until its job is due. Return `id`.
 
@@ -90,23 +101,28 @@ class RedisStore:
         """
         if findable and not unique:
             unique = make_lookup_key(id)
-        [stored_id] = await self.add_many(topic, number, [(id, due_ms, delay_ms, unique, len(data))], data)
+        [stored_id] = await self.add_many(topic, number, [(id, due_ms, delay_ms, unique, len(data))], data, until_start)
         return stored_id
 
-    async def add_many(self, topic: Topic, number: int, jobs: list[WaitingJob], data: bytes) -> list[str]:
+    async def add_many(
+        self, topic: Topic, number: int, jobs: list[WaitingJob], data: bytes, until_start: tuple[str, ...] = ()
+    ) -> list[str]:
         """Store jobs as calls of `add` would, and return their results. `data` has their batches, one after another."""
         records = split_waiting_jobs(jobs, data)
-        stored_ids = await self._delayed.add_many(topic, number, self._queue, records)
+        stored_ids = await self._delayed.add_many(topic, number, self._queue, records, until_start=until_start)
         duplicate_indexes = [index for index, record in enumerate(records) if record.id != stored_ids[index]]
         if duplicate_indexes:
             results = await gather_results(
-                self._resolve_duplicate(topic, number, records[index], stored_ids[index]) for index in duplicate_indexes
+                self._resolve_duplicate(topic, number, records[index], stored_ids[index], until_start)
+                for index in duplicate_indexes
             )
             for index, result in zip(duplicate_indexes, results, strict=True):
                 stored_ids[index] = value_or_raise(result)
         return stored_ids
 
-    async def _resolve_duplicate(self, topic: Topic, number: int, record: NewRecord, stored_id: str) -> str:
+    async def _resolve_duplicate(
+        self, topic: Topic, number: int, record: NewRecord, stored_id: str, until_start: Sequence[str]
+    ) -> str:
         """Return the result of `add` for a job whose unique key the job `stored_id` has. Store it if that has ended."""
         other_job = await self._load_other_job(record.id, stored_id)
         if other_job and other_job.has_ended and self._changes.belongs_to_queue(other_job):
@@ -114,7 +130,9 @@ class RedisStore:
                 # Complete the other job's cancellation first, because that needs the unique key to find the job.
                 keep_ms = Origin.from_state(other_job).keep_ms
                 await self.cancel(topic, number, stored_id, offset=NO_OFFSET, unique=record.unique, keep_ms=keep_ms)
-            [stored_id] = await self._delayed.add_many(topic, number, self._queue, [record], ended=stored_id)
+            [stored_id] = await self._delayed.add_many(
+                topic, number, self._queue, [record], ended=stored_id, until_start=until_start
+            )
             other_job = await self._load_other_job(record.id, stored_id)
         if other_job is None and stored_id != record.id:
             await self._ensure_status(RecordLocation(topic, number, stored_id, NO_OFFSET, record.unique), record)
@@ -249,7 +267,7 @@ class RedisStore:
 
     # --- schedules -----------------------------------------------------------------------------------------------
 
-    async def schedule(self, topic: Topic, name: str, text: str, data: bytes) -> bool:
+    async def schedule(self, topic: Topic, name: str, text: str, data: bytes, skip_if_busy: bool = False) -> bool:
         """Store a schedule that sends the batch `data` at the times `text`, and delete it in the other priorities.
 
         Returns False if the caller must repeat the call. That is so if another process has changed the schedule
@@ -258,6 +276,9 @@ class RedisStore:
         If the schedule exists with the same times, it keeps its next due time, but at most until the second due time
         from now. A later one must have been stored while the clock of Redis was wrong.
         """
+        if skip_if_busy:
+            check_skip_if_busy(text, name)
+            data = mark_skip_if_busy(data)
         other_topics = [other for other in self._changes.topics if other.name != topic.name]
         replaced = await self._schedules.find(topic, name)
         every, tz = split_timetable(text)
@@ -332,9 +353,11 @@ class RedisStore:
             log.error("%s: the schedule %r cannot be used: %s", topic.name, name, error)
             await self._schedules.store(topic, name, schedule._replace(next_ms=now_ms + UNUSABLE_RETRY_MS), schedule)
         else:
-            await self._schedules.fire(
-                topic, name, schedule, due_ms, replace_timestamp(schedule.batch, schedule.next_ms)
+            firing = await send_scheduled_job(
+                self._schedules, topic, name, schedule, queue=self._queue, due_ms=schedule.next_ms, next_ms=due_ms
             )
+            if firing == "busy":
+                log.info("%s: the schedule %r skips a job, because its last one is unfinished.", topic.name, name)
 
     def watch_schedules(self, topic: Topic) -> Wait:
         """Return a function that waits until the schedules of a topic have changed since now, or for a minute."""
@@ -361,9 +384,11 @@ class RedisStore:
             engine.shares, engine.log, self._queue, member, rules, on_dead, keep=True, once=True, now_s=now_s
         )
 
-    async def begin_unique(self, topic: Topic, number: int, offset: int, id: str, unique: str) -> bool:
+    async def begin_unique(
+        self, topic: Topic, number: int, offset: int, id: str, unique: str, until_start: bool = False
+    ) -> bool:
         """Mark a job with a unique key as begun, so that its key cannot cancel it. Return False if it was cancelled."""
-        return await self._delayed.begin(topic, number, offset, id, unique)
+        return await self._delayed.begin(topic, number, offset, id, unique, durable=until_start)
 
     async def begin(
         self, id: str, attempt: int, lock_ms: int, keep_ms: int, delivery: JobDelivery | None = None

@@ -37,6 +37,7 @@ JOBS_PER_CALL_MAX = 100
 KEEP_LOCK = -1
 """For `lock_ms` of `Calls.note`: do not change for how long the job counts as running."""
 Id = Annotated[str, Field(pattern=f"^[0-9a-f]{{{ID_CHARACTERS}}}$")]
+Ids = Annotated[tuple[Id, ...], Field(max_length=JOBS_PER_CALL_MAX)]
 Digest = Annotated[str, Field(pattern="^[0-9a-f]{0,64}$")]
 BoundedString = Annotated[str, Field(max_length=UNIQUE_KEY_BYTES_MAX)]
 Ms = Annotated[int, Field(ge=0, le=APPENDED // 2)]
@@ -96,12 +97,13 @@ class Calls(Protocol):
         delay_ms: Ms,
         unique: BoundedString,
         findable: bool,
+        until_start: Ids = (),
     ) -> str:
         """Store the batch `data` among the delayed records of partition `number`, and return `id`.
 
         The job is due at `due_ms` or, if that is 0, after `delay_ms`. If an unfinished job has the same `unique` key,
         nothing is stored, and the id of that job is returned. With `findable`, `find` can locate the job even if it has
-        no unique key.
+        no unique key. If `id` is in `until_start`, the job takes its key over from a job that has started.
         """
 
     async def add_many(
@@ -110,6 +112,7 @@ class Calls(Protocol):
         number: int,
         jobs: Annotated[list[WaitingJob], Field(min_length=1, max_length=JOBS_PER_CALL_MAX)],
         data: bytes,
+        until_start: Ids = (),
     ) -> list[str]:
         """Store jobs as calls of `add` would, and return their results. `data` has their batches, one after another.
 
@@ -147,7 +150,9 @@ class Calls(Protocol):
     ) -> None:
         """Store the first states of jobs as calls of `register` without `data` would."""
 
-    async def schedule(self, topic: Topic, name: BoundedString, text: BoundedString, data: bytes) -> bool:
+    async def schedule(
+        self, topic: Topic, name: BoundedString, text: BoundedString, data: bytes, skip_if_busy: bool = False
+    ) -> bool:
         """Store a schedule that sends the batch `data` at the times `text`. It replaces any with its name.
 
         If this returns False, repeat the call: another process may have changed the schedule meanwhile.
@@ -185,9 +190,18 @@ class Calls(Protocol):
         """Cancel the waiting job, or delete the schedule, with a unique key. Return whether there was one."""
 
     async def begin_unique(
-        self, topic: Topic, number: int, offset: Offset, id: BoundedString, unique: BoundedString
+        self,
+        topic: Topic,
+        number: int,
+        offset: Offset,
+        id: BoundedString,
+        unique: BoundedString,
+        until_start: bool = False,
     ) -> bool:
-        """Mark a job with a unique key as begun, so that its key cannot cancel it. Return False if it was cancelled."""
+        """Mark a job with a unique key as begun, so that its key cannot cancel it. Return False if it was cancelled.
+
+        With `until_start`, this waits for replicas: if a failover lost the mark, the job's successor would be dropped.
+        """
 
     async def begin(
         self, id: str, attempt: Count, lock_ms: Ms, keep_ms: Ms, delivery: JobDelivery | None = None

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.sent_job import SentJob
     from redbroker.app.sending.sender import Sender
     from redbroker.base.durations import Duration
-    from redbroker.jobs.records import Priority
+    from redbroker.jobs.records import Priority, UniqueUntil
 
 
 V = TypeVar("V")
@@ -29,10 +29,12 @@ class SendOptions(TypedDict, total=False):
     delay: Duration | None
     at: datetime | None
     unique: str | None
+    unique_until: UniqueUntil
     priority: Priority
     result: bool | Duration
     every: Duration | None
     tz: str
+    skip_if_busy: bool
 
 
 class AsyncQueue(Protocol[V_contra]):

@@ -11,14 +11,14 @@ from redbroker.app.jobs.job import parse_result_keep_ms
 from redbroker.base.durations import Duration, to_ms
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
-from redbroker.jobs.option_rules import check_unique, find_unique_key_error, find_worker_error
+from redbroker.jobs.option_rules import check_unique, check_unique_until, find_unique_key_error, find_worker_error
 from redbroker.jobs.records import GENERATED_ID, ID_HEADER, RESERVED_HEADERS, RESULT_HEADER
 from redbroker.jobs.timetable import list_timetable_warnings
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.client.producer.transactions import EncodedRecord
-    from redbroker.jobs.records import Priority
+    from redbroker.jobs.records import Priority, UniqueUntil
 
 
 class NotDatetimeError(ValueError, AttributeError):
@@ -71,6 +71,7 @@ def check_job_options(
     delay: Duration | None = None,
     at: datetime | None = None,
     unique: str | None = None,
+    unique_until: UniqueUntil = "end",
     priority: Priority = "normal",
     result: bool | Duration = False,
 ) -> CheckedOptions:
@@ -81,6 +82,8 @@ def check_job_options(
     topic = queue.get_priority_topic(priority)
     if unique is not None:
         check_unique(unique)
+    if unique_until != "end":
+        check_unique_until(unique_until, unique)
     user_headers = check_user_headers(headers) if headers else ()
     start = _parse_start_time(delay, at)
     keep_ms = parse_result_keep_ms(result) if result else 0

@@ -13,6 +13,7 @@ from redbroker.app.jobs.limits import parse_limit
 from redbroker.app.jobs.signature import Signature
 from redbroker.app.jobs.worker import Target
 from redbroker.base.durations import Duration, parse_time_limit_s
+from redbroker.jobs.option_rules import check_skip_if_busy
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
@@ -31,7 +32,9 @@ class DeclaringQueue(FunctionQueue, Protocol):
 
     options: QueueOptions
 
-    def every(self, every: Duration, value: Any, *, unique: str, tz: str, priority: Priority) -> None: ...
+    def every(
+        self, every: Duration, value: Any, *, unique: str, tz: str, priority: Priority, skip_if_busy: bool
+    ) -> None: ...
 
 
 class Unannotated:
@@ -106,6 +109,7 @@ class FunctionDeclaration:
         result: bool | Duration = False,
         every: Duration | None = None,
         tz: str = "UTC",
+        skip_if_busy: bool = False,
         own_process: bool = False,
         supplied: Collection[str] = (),
         rate: str | None = None,
@@ -123,6 +127,7 @@ class FunctionDeclaration:
         result: bool | Duration = False,
         every: Duration | None = None,
         tz: str = "UTC",
+        skip_if_busy: bool = False,
         own_process: bool = False,
         supplied: Collection[str] = (),
         rate: str | None = None,
@@ -146,6 +151,7 @@ class FunctionDeclaration:
         result       the default for its jobs: True or a duration stores their state and what they return
         every, tz    send a job without arguments again and again, as `Queue.every` does. These jobs have no
                      status and no result: `result` applies only to those that you send
+        skip_if_busy  with `every`: send no job while the previous one is unfinished
         own_process  run a synchronous function in child processes, which a cancellation kills
         supplied     the names of parameters that a decorator of the function fills. They are not part of a job
         rate         how many of its attempts may start within any span of this length, in all processes together, such
@@ -158,6 +164,8 @@ class FunctionDeclaration:
         """
         queue = self._queue
         queue.options.get_priority_topic(priority)  # raises if the queue does not have this priority
+        if skip_if_busy:
+            check_skip_if_busy(every)
         limit = parse_limit(rate, max_running)
         options: dict[str, Any] = {} if priority == "normal" else {"priority": priority}
         if result:
@@ -194,7 +202,9 @@ class FunctionDeclaration:
             )
             self._add_function(function_name, target)
             if every is not None:
-                queue.every(every, scheduled_value, unique=function_name, tz=tz, priority=priority)
+                queue.every(
+                    every, scheduled_value, unique=function_name, tz=tz, priority=priority, skip_if_busy=skip_if_busy
+                )
             else:
                 warn_of_timetable(every, tz)
             declared: JobFunction[..., Any, Any] = JobFunction(queue, function, function_name, signature, options)

@@ -20,7 +20,7 @@ from redbroker.base.background import TaskSet
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.engine.shares.delayed import UNIQUE_KEY_BYTES_MAX
-from redbroker.jobs.records import is_unique, read_job_id, read_unique_key
+from redbroker.jobs.records import UNTIL_START, is_unique, read_job_id, read_unique_key
 from redbroker.jobs.repeated import call_with_retries
 
 if TYPE_CHECKING:
@@ -199,8 +199,9 @@ class JobExecutor:
         topic, partition = job.partition.share.topic_partition
         job_id = read_job_id(record)[:UNIQUE_KEY_BYTES_MAX]
         unique = read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
+        until_start = UNTIL_START in record.headers
         try:
-            return await self._store.begin_unique(topic, partition, record.offset, job_id, unique)
+            return await self._store.begin_unique(topic, partition, record.offset, job_id, unique, until_start)
         except KafkaError as error:
             if error.code in TOPIC_DELETED_CODES:
                 job.abandon()

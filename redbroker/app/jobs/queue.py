@@ -50,12 +50,13 @@ from redbroker.engine.metadata.configs import KEEP
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.changes import STORE_TIMEOUT_S
-from redbroker.jobs.option_rules import check_schedule_name, check_unique
+from redbroker.jobs.option_rules import check_schedule_name, check_skip_if_busy, check_unique
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import (
     ID_HEADER,
     RESULT_HEADER,
     UNIQUE_HEADER,
+    UNIQUE_UNTIL_HEADER,
     list_priority_topics,
     parse_function_name,
 )
@@ -70,7 +71,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import Sent
-    from redbroker.jobs.records import Priority
+    from redbroker.jobs.records import Priority, UniqueUntil
 
 
 log = logging.getLogger(get_earlier_logger_name(__name__))
@@ -252,10 +253,12 @@ class Queue(Generic[V]):
         delay: Duration | None = None,
         at: datetime | None = None,
         unique: str | None = None,
+        unique_until: UniqueUntil = "end",
         priority: Priority = "normal",
         result: bool | Duration = False,
         every: Duration | None = None,
         tz: str = "UTC",
+        skip_if_busy: bool = False,
     ) -> SentJob:
         """Send a job, wait until it is stored, and return a `SentJob` with its id.
 
@@ -265,10 +268,12 @@ class Queue(Generic[V]):
         key, headers  the key and the headers of the job's record. Its function finds them in `Job`
         delay, at     when the job can start: after a duration such as "30s", or at a time with a time zone
         unique        store nothing if an unfinished job has the same `unique` string and the same priority
+        unique_until  with "start", a job that has started does not count for `unique`: this one takes its key over
         priority      high, normal or low, if the queue has priorities
         result        store the state of the job and what it returns, for `SentJob` and `app.job(id)`. They are kept
                       for an hour after its end, or for a duration such as "1d"
         every, tz     store a schedule that sends the job again and again, as `Queue.every` does. `unique` is its name
+        skip_if_busy  with `every`: send no job while the previous one is unfinished
 
         Raises `DeliveryError` if the job cannot be stored, also if its `unique` key has more than 1,000 bytes. Raises
         ValueError if an option is wrong in another way, or if the brokers do not support it.
@@ -282,14 +287,23 @@ class Queue(Generic[V]):
         - A job with `delay`, `at` or `unique` still runs.
         - Any other job does not run. But with `result=`, its status is `waiting` for 30 days, unless you cancel it.
 
-        A running job still has its `unique` key, so it cannot send its successor with the same one: add a number, or
-        raise `TryAgain`. If one job with a `unique` key has `result=`, give it to all with that key. The headers
-        `job-id`, `job-result` and `job-unique` are reserved: with one of them, a warning is logged.
+        If one job with a `unique` key has `result=`, give it to all with that key. The headers `job-id`, `job-result`,
+        `job-unique` and `job-unique-until` are reserved: with one of them, a warning is logged.
         """
         key = key.encode() if isinstance(key, str) else key
         options = check_job_options(
-            self.options, key=key, headers=headers, delay=delay, at=at, unique=unique, priority=priority, result=result
+            self.options,
+            key=key,
+            headers=headers,
+            delay=delay,
+            at=at,
+            unique=unique,
+            unique_until=unique_until,
+            priority=priority,
+            result=result,
         )
+        if skip_if_busy:
+            check_skip_if_busy(every, options.unique)
         if every is None and tz != "UTC":
             warn_of_timetable(every, tz)
         needs_redbroker = delay is not None or at or unique or result
@@ -309,6 +323,7 @@ class Queue(Generic[V]):
                 delay=delay,
                 at=at,
                 unique=unique,
+                unique_until=unique_until,
                 priority=priority,
                 result=result,
             )
@@ -316,17 +331,19 @@ class Queue(Generic[V]):
         if every is not None:
             if unique is None or delay is not None or at is not None or result:
                 raise ValueError("every= needs unique=, the name of the schedule, and no delay, at or result.")
+            if unique_until != "end":
+                raise ValueError("A schedule cannot have unique_until. Fix: remove it, or use skip_if_busy=True.")
             check_schedule_name(unique)
             warn_of_timetable(every, tz)
             record = await self.sender.encode(options.topic, value, key=options.key, headers=options.headers)
-            await self._waiting_jobs.schedule(record, every, tz, unique)
+            await self._waiting_jobs.schedule(record, every, tz, unique, skip_if_busy)
             return SentJob(unique)
         if options.start.is_later or unique or result or self.sender.results:
-            return await self._send_with_id(value, options)
+            return await self._send_with_id(value, options, unique_until)
         sent = await self._append_job(options.topic, value, options.key, options.headers)
         return SentJob(format_record_position(sent.topic, sent.partition, sent.offset))
 
-    async def _send_with_id(self, value: V, options: CheckedOptions) -> SentJob:
+    async def _send_with_id(self, value: V, options: CheckedOptions, unique_until: UniqueUntil) -> SentJob:
         """Send a job with a generated id in its headers, because its offset cannot serve as the id.
 
         That applies to a job that is delayed, is unique, has `result=`, or is sent by a handler with `exactly_once`.
@@ -343,6 +360,8 @@ class Queue(Generic[V]):
             job_headers.append((RESULT_HEADER, keep_header))
         if unique:
             job_headers.append((UNIQUE_HEADER, unique))
+        if unique_until == "start":
+            job_headers.append((UNIQUE_UNTIL_HEADER, unique_until))
         headers = join_headers(user_headers, job_headers) if user_headers else job_headers
 
         location = None  # it stays unknown if the job is buffered, and with acks=0
@@ -394,6 +413,7 @@ class Queue(Generic[V]):
         *,
         unique: str,
         tz: str = "UTC",
+        skip_if_busy: bool = False,
         key: str | bytes | None = None,
         headers: Any = (),
         priority: Priority = "normal",
@@ -405,6 +425,9 @@ class Queue(Generic[V]):
         every    as for cron, "0 3 * * *" for each day at 3:00, or an interval, such as "15m"
         tz       the time zone for cron, such as "Europe/Berlin"
         unique   the name of the schedule. A schedule with the same name is replaced. `cancel` deletes it
+
+        With `skip_if_busy=True`, no job is sent while the previous one waits, runs, or waits for a retry. Each job then
+        has the name of the schedule as its `unique` key.
 
         Raises ValueError if an argument is wrong, or if another priority has a schedule with this name. Raises
         RuntimeError if the app is running: use `send` with `every=` then.
@@ -419,6 +442,8 @@ class Queue(Generic[V]):
             raise RuntimeError('The app is running. Fix: `await queue.send(…, every="…", unique="…")`.')
         warn_of_timetable(every, tz)  # raises if one of them is wrong
         check_unique(unique)
+        if skip_if_busy:
+            check_skip_if_busy(every, unique)
         options = check_job_options(self.options, key=key, headers=headers, priority=priority)
         if any(schedule["unique"] == unique and schedule["priority"] != priority for schedule in self.schedules):
             raise ValueError(f"Queue {self.name!r} has a schedule {unique!r} already. Fix: give one another name.")
@@ -431,6 +456,7 @@ class Queue(Generic[V]):
                 "priority": priority,
                 "every": every,
                 "tz": tz,
+                "skip_if_busy": skip_if_busy,
                 "unique": unique,
             }
         )

@@ -26,7 +26,7 @@ from redbroker.engine.shares.delayed import NewRecord, RecordLocation, make_look
 from redbroker.engine.shares.deliveries import digest_value
 from redbroker.jobs.option_rules import SCHEDULES_MAX
 from redbroker.jobs.origin import Origin
-from redbroker.jobs.records import NO_OFFSET, UNIQUE_PARTITION
+from redbroker.jobs.records import NO_OFFSET, UNIQUE_PARTITION, UNTIL_START
 from redbroker.jobs.redis_store import RedisStore
 from redbroker.jobs.repeated import BACKOFF_S, call_with_retries
 from redbroker.jobs.timetable import encode_timetable
@@ -60,6 +60,7 @@ class NewJob(NamedTuple):
     due_by_app_ms: int
     partition: int
     partition_count: int
+    until_start: bool
 
 
 class Registration(NamedTuple):
@@ -99,7 +100,10 @@ class WaitingJobs:
         partition_count = 0 if topic is None else topic.partitions
         partition = choose_job_partition(new_record, record.key, partition_count)
         findable = origin is not None
-        job = NewJob(record.topic, record.key, new_record, findable, due_by_app_ms, partition, partition_count)
+        until_start = UNTIL_START in record.headers
+        job = NewJob(
+            record.topic, record.key, new_record, findable, due_by_app_ms, partition, partition_count, until_start
+        )
         # Each partition has batches of its own, so that a master that is down delays only its own jobs.
         # No option of a job belongs here: jobs with different destinations lose the order of sending.
         destination = record.topic, partition, partition_count
@@ -178,10 +182,13 @@ class WaitingJobs:
         """Store jobs with one call, watch their partition for losses, and return where they are."""
         written = await self._sender.engine.lost_writes.watch_epoch(topic, partition)
         records = [job.record for job in jobs]
+        until_start = tuple([job.record.id for job in jobs if job.until_start])
         if len(records) == 1:  # all workers know this call
             findable = jobs[0].findable
             id, due_ms, delay_ms, unique, batch = records[0]
-            stored_ids = [await self.store.add(topic, partition, id, batch, due_ms, delay_ms, unique, findable)]
+            stored_ids = [
+                await self.store.add(topic, partition, id, batch, due_ms, delay_ms, unique, findable, until_start)
+            ]
         else:
             rows = []
             for job in jobs:
@@ -190,7 +197,7 @@ class WaitingJobs:
                     unique = make_lookup_key(id)
                 rows.append((id, due_ms, delay_ms, unique, len(batch)))
             batches = b"".join(record.batch for record in records)
-            stored_ids = await self.store.add_many(topic, partition, rows, batches)
+            stored_ids = await self.store.add_many(topic, partition, rows, batches, until_start)
         now_ms = self._sender.clock.now_ms()
         last_due_ms = max(job.due_by_app_ms for job in jobs)
         last_due_s = asyncio.get_running_loop().time() + (last_due_ms - now_ms) / 1000
@@ -246,7 +253,7 @@ class WaitingJobs:
             await self.store.register_many(topic, states, durable)
         return [None] * len(registrations)
 
-    async def schedule(self, record: EncodedRecord, every: Duration, tz: str, unique: str) -> None:
+    async def schedule(self, record: EncodedRecord, every: Duration, tz: str, unique: str, skip_if_busy: bool) -> None:
         """Store a schedule with the name `unique`. It replaces one with the same name, of any priority."""
         timetable = encode_timetable(every, tz)
         warn_of_worker_limits(record, unique, timetable)
@@ -255,7 +262,7 @@ class WaitingJobs:
         async def store_schedule() -> bool:
             store = self.store
             topic = await self._sender.ensure_topic(record.topic)
-            is_stored = await store.schedule(topic, unique, timetable, batch)
+            is_stored = await store.schedule(topic, unique, timetable, batch, skip_if_busy)
             if isinstance(store, RedisStore) and await store.count_schedules(topic) > SCHEDULES_MAX:
                 warn_once(
                     f"Topic {topic.name} has more than {SCHEDULES_MAX:,} schedules: no further one can be stored with a"

@@ -11,6 +11,7 @@ from uuid import UUID
 from redbroker.app.jobs.checked_options import check_waiting_job
 from redbroker.app.jobs.plain import build_unsupported_error
 from redbroker.app.jobs.stores import get_queue_store
+from redbroker.app.outbox.job_rows import get_unique_key
 from redbroker.base.errors import KafkaError
 from redbroker.client.errors import ProducerRecord
 from redbroker.client.producer.validation import check_record, encode_record
@@ -65,9 +66,9 @@ class EventChecks:
         check_record(self._get_topic(event.topic), record, nbytes, self._sender.clock.now_ms())
 
         job = details.get("job")
-        if job is not None and (job["due_ms"] or job["unique"]):
-            check_waiting_job(record, job["unique"])
-        needs_redbroker = job is not None and (job["due_ms"] or job["unique"] or job["keep_ms"])
+        if job is not None and (job["due_ms"] or get_unique_key(job)):
+            check_waiting_job(record, get_unique_key(job))
+        needs_redbroker = job is not None and (job["due_ms"] or get_unique_key(job) or job["keep_ms"])
         is_connected = self._sender.instance is not None
         if needs_redbroker and is_connected and get_queue_store(self._sender, job["queue"]).has_only_kafka_apis:
             raise build_unsupported_error(job["queue"], "delay=, at=, unique= or result=")

@@ -13,21 +13,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.app.jobs.checked_options import check_job_options, join_headers
 from redbroker.app.jobs.plain import build_unsupported_error
 from redbroker.app.jobs.queue import Queue
-from redbroker.app.outbox.job_rows import build_origin, load_job_state, needs_sending, store_duplicate
+from redbroker.app.outbox.job_rows import build_origin, get_unique_key, load_job_state, needs_sending, store_duplicate
 from redbroker.app.sending.forwarded_ids import HEADER
 from redbroker.app.values.encoding import encode_parts
 from redbroker.client.errors import SerializationError
 from redbroker.client.producer.validation import encode_record
 from redbroker.client.tracing import load_opentelemetry, make_trace_headers, merge_headers
 from redbroker.engine.shares.delayed import RecordLocation, new_id
-from redbroker.jobs.records import ID_HEADER, RESULT_HEADER, UNIQUE_HEADER
+from redbroker.jobs.records import ID_HEADER, RESULT_HEADER, UNIQUE_HEADER, UNIQUE_UNTIL_HEADER
 
 if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.declarations.typed_topic import TypedTopic
     from redbroker.app.sending.sender import Sender
     from redbroker.base.durations import Duration
-    from redbroker.jobs.records import Priority
+    from redbroker.jobs.records import Priority, UniqueUntil
 
 REGISTRY_S = 1.0
 """How long an attempt to send an event waits for a schema registry."""
@@ -79,6 +79,7 @@ def make_job_event(
     delay: Duration | None = None,
     at: datetime | None = None,
     unique: str | None = None,
+    unique_until: UniqueUntil = "end",
     priority: Priority = "normal",
     result: bool | Duration = False,
     **unsupported: Any,
@@ -91,7 +92,15 @@ def make_job_event(
         raise TypeError(f"A job in the outbox cannot have {min(unsupported)}=. Fix: remove it.")
     job_id = new_id()
     options = check_job_options(
-        queue.options, key=key, headers=headers, delay=delay, at=at, unique=unique, priority=priority, result=result
+        queue.options,
+        key=key,
+        headers=headers,
+        delay=delay,
+        at=at,
+        unique=unique,
+        unique_until=unique_until,
+        priority=priority,
+        result=result,
     )
     job_headers = [(ID_HEADER, job_id)]
     if options.keep_ms:
@@ -105,6 +114,9 @@ def make_job_event(
         "keep_ms": options.keep_ms,
         "due_ms": options.start.compute_due_ms(queue.sender.clock.now_ms()),
     }
+    if unique_until == "start":
+        job_headers.append((UNIQUE_UNTIL_HEADER, unique_until))
+        job.update(unique="", unique_until_start=options.unique)  # see `get_unique_key`
     if queue._stores_calls:
         job["stores_call"] = True
     _, value_bytes = queue.sender.to_bytes(options.topic, None, value)
@@ -122,7 +134,7 @@ def _make_event(event_id: str, topic: str, key: Any, value: bytes | None, header
     details["headers"] = [(name, None if data is None else data.decode("latin-1")) for name, data in headers]
     if key is not None:
         ordering_key = topic.encode() + b"/" + key
-    elif unique := details.get("job", {}).get("unique"):  # of two such jobs, the first one must be stored
+    elif unique := get_unique_key(details.get("job", {})):  # of two such jobs, the first one must be stored
         ordering_key = f"{topic} {unique}".encode()
     else:
         ordering_key = event_id.encode()  # it has no order
@@ -158,7 +170,7 @@ async def send_event(declared: Declarations, event: Event) -> None:
     with _mark_as_relayed(declared.sender, event):
         if job is not None and job["queue"] in declared.queues:
             await _send_job(declared, event, job, key=key, value=value, headers=headers)
-        elif job is not None and (job["due_ms"] or job["unique"] or job["keep_ms"]):
+        elif job is not None and (job["due_ms"] or get_unique_key(job) or job["keep_ms"]):
             raise LookupError(f"{NOT_DECLARED} the queue {job['queue']}. Fix: import it there")
         else:
             await declared.sender.store(event.topic, value, key, headers)
@@ -193,17 +205,17 @@ async def _send_job(
     job_id = event.event_id
     # Only a job whose result is kept has an `Origin`: the data with which its status is stored.
     origin = build_origin(job, value)
-    if (origin or job["due_ms"] or job["unique"]) and queue._waiting_jobs.store.has_only_kafka_apis:
+    if (origin or job["due_ms"] or get_unique_key(job)) and queue._waiting_jobs.store.has_only_kafka_apis:
         raise build_unsupported_error(queue.name, "delay=, at=, unique= or result=")
     state = await load_job_state(sender, job_id, job)
     if state is not None and not needs_sending(state):
         if origin is not None and state.attempt and not state.sent:  # a relay has died before it could register it
             await queue._waiting_jobs.register(job_id, origin, location=None)
         return
-    if job["due_ms"] or job["unique"]:
+    if job["due_ms"] or get_unique_key(job):
         record = await sender.encode_bytes(event.topic, value, key, headers)
         location = await queue._waiting_jobs.add(
-            record, due_ms=job["due_ms"], delay_ms=0, id=job_id, unique=job["unique"], origin=origin
+            record, due_ms=job["due_ms"], delay_ms=0, id=job_id, unique=get_unique_key(job), origin=origin
         )
         if location.id != job_id:
             await store_duplicate(sender, event.topic, job_id, job, first_id=location.id)

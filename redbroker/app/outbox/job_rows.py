@@ -28,6 +28,15 @@ DENIED_CODES = (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZAT
 """With `kafka://`, a process that may only send jobs cannot read or store results. It still sends the rows."""
 
 
+def get_unique_key(job: dict[str, Any]) -> str:
+    """Return the unique key in the options of a row, or an empty string.
+
+    With `unique_until="start"`, it has a field of its own. A relay of 0.9.0 then sends the job without a check for
+    duplicates. It would otherwise drop the job while an earlier one runs.
+    """
+    return job.get("unique") or job.get("unique_until_start") or ""
+
+
 def build_origin(job: dict[str, Any], value: bytes | None) -> Origin | None:
     """Return the first state of a job from the options and the value in its row. Without `result=`, it has none."""
     if not job["keep_ms"]:
@@ -38,7 +47,7 @@ def build_origin(job: dict[str, Any], value: bytes | None) -> Origin | None:
 
 async def load_job_state(sender: Sender, job_id: str, job: dict[str, Any]) -> StoredJob | None:
     """Return what Redis knows of the job of a row, or None. Raises KafkaError."""
-    if not (job["unique"] or job["keep_ms"]):
+    if not (get_unique_key(job) or job["keep_ms"]):
         return None
     store = get_queue_store(sender, job["queue"])
     try:

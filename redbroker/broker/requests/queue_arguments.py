@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 VALUES_MAX = 50
 VALUES_MAX_BY_CALL = {
     "acknowledge": 2_600,
-    "add_many": 650,
+    "add_many": 750,
     "register_many": 1_050,
     "report": 2_100,
     "send_due": 600,

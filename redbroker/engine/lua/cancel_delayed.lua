@@ -25,7 +25,13 @@ if unique_key == '' and redis.call('HEXISTS', delayed_batches, expected_id) == 1
   record_id = expected_id
   offset = '-1'
 end
-if not record_id or (expected_id ~= '' and record_id ~= expected_id) then return {0, '', '', -1} end
+local has_key = expected_id == '' or record_id == expected_id
+if not has_key and unique_key == '' then return {0, '', '', -1} end
+if not has_key then -- a later record may have taken it over
+  record_id = expected_id
+  offset = string.match(redis.call('HGET', unique, expected_id) or '', '^begun (%d+)')
+end
+if not offset then return {0, '', '', -1} end
 
 -- Returns whether the record in the log is deleted, finished or dead, or a member has begun it and still has its lock.
 local function is_too_late()
@@ -50,6 +56,6 @@ else
   if is_too_late() then return {0, '', '', -1} end
   redis.call('HSET', unique, record_id, 'cancelled ' .. offset)
 end
-redis.call('HDEL', unique, unique_key)
+if has_key then redis.call('HDEL', unique, unique_key) end
 keep_ids(delayed, {call_id}, clock())
 return {1, record_id, batch, tonumber(offset)}

@@ -10,8 +10,10 @@
 -- that of the other record. But the record `ended_id` does not keep its key: its job has ended, and a result is stored
 -- before its record is finished.
 --
+-- `until_start` has ids, separated by spaces. These records take their key over from one that a member has begun.
+--
 -- KEYS     state shares held delayed delayed_batches unique
--- ARGV     topic_id group ended_id
+-- ARGV     topic_id group ended_id until_start
 -- REST     id due_ms delay_ms unique_key batch
 -- RETURNS  id...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
@@ -36,6 +38,13 @@ local new_members, new_owners = {}, {} -- their members of `delayed` by id, and 
 -- Returns whether the unique key of the record at an offset is free again. The offset is -1 while it is delayed.
 local function is_free(offset)
   return offset >= 0 and is_finished(shares, group, held, tonumber(first_offset or local_start), offset)
+end
+
+-- Returns whether the new record `id` takes the unique key of an unfinished one. The offset must be compared, because
+-- a dead letter can be sent again with its id.
+local function takes_over(id, other_id, offset)
+  if id == other_id or not string.find(until_start, id, 1, true) then return false end
+  return redis.call('HGET', unique, other_id) == 'begun ' .. offset
 end
 
 -- Appends two values to a list.
@@ -66,7 +75,7 @@ local function add_record(index, id, due_ms, delay_ms, unique_key, batch)
     if entry then
       local other_id, offset = string.match(entry, '^(%S+) (%-?%d+)')
       local is_taken = other_id and other_id ~= ended_id and (other_id == id or not is_free(tonumber(offset)))
-      if is_taken then return other_id end
+      if is_taken and not takes_over(id, other_id, offset) then return other_id end
     end
     new_owners[unique_key] = id
     add_pair(keys_and_entries, unique_key, id .. ' -1')

@@ -20,11 +20,13 @@ local stored_topic_id, local_start, first_offset, log_end =
   unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'next'))
 if stored_topic_id ~= topic_id then return wrong_topic(stored_topic_id) end
 if offset < 0 then
-  if string.match(redis.call('HGET', unique, id) or '', '^cancelled') then
+  local mark = redis.call('HGET', unique, id) or ''
+  if string.match(mark, '^cancelled') then
     return {'cancelled', -1}
   end
   local record_id, stored_offset = string.match(redis.call('HGET', unique, unique_key) or '', '^(%S+) (%-?%d+)')
-  if record_id ~= id then
+  if record_id ~= id then stored_offset = string.match(mark, '^begun (%d+)') end -- its key may have been taken over
+  if not stored_offset then
     local was_cancelled = redis.call('ZSCORE', delayed, 'cancelled ' .. id)
     return {was_cancelled and 'cancelled' or 'unknown', -1}
   end

@@ -7,13 +7,17 @@
 -- If the schedule is now the first one that is due, a notification is published on the channel `schedules`. Processes
 -- look at the others when the first one is due.
 --
+-- With a `group`, the record has `name` as its unique key. If the group has not finished another record with that key,
+-- only the schedule is replaced, and `done` is 2.
+--
 -- KEYS     state shares delayed delayed_batches schedules schedule_times
--- ARGV     topic_id name known_value value id batch
+-- OPTIONAL held unique
+-- ARGV     topic_id name known_value value id batch group
 -- RETURNS  done
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock share_ranges delayed write_for_wait
 
-local stored_topic_id = redis.call('HGET', state, 'id')
+local stored_topic_id, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
 if stored_topic_id ~= topic_id then return wrong_topic(stored_topic_id) end
 if value == '' and is_done(delayed, id) then
   write_for_wait(schedules)
@@ -33,8 +37,16 @@ else
     announce_free(schedules)
   end
 end
+local unique_key = ''
+if group ~= '' then
+  local offset = tonumber(string.match(redis.call('HGET', unique, name) or '', '^%S+ (%-?%d+)') or '')
+  if offset == -1 then return 2 end -- not in the log yet
+  if offset and not is_finished(shares, group, held, tonumber(first_offset or local_start), offset) then return 2 end
+  unique_key = name
+  redis.call('HSET', unique, unique_key, id .. ' -1')
+end
 if batch ~= '' then
-  store_delayed(delayed, delayed_batches, id, '', clock(), batch)
+  store_delayed(delayed, delayed_batches, id, unique_key, clock(), batch)
   announce_delayed(shares)
 end
 return 1

@@ -185,10 +185,20 @@ class Delayed:
         return stored_id
 
     async def add_many(
-        self, topic: Topic, partition: int, group: str, records: Sequence[NewRecord], *, ended: str = ""
+        self,
+        topic: Topic,
+        partition: int,
+        group: str,
+        records: Sequence[NewRecord],
+        *,
+        ended: str = "",
+        until_start: Sequence[str] = (),
     ) -> list[str]:
-        """Store records as calls of `add` in this order would, and return their results. One script stores them all."""
-        args: list[Argument] = [topic.hex, group, ended]
+        """Store records as calls of `add` in this order would, and return their results. One script stores them all.
+
+        The records whose ids are in `until_start` take their unique key over from a record that a member has begun.
+        """
+        args: list[Argument] = [topic.hex, group, ended, " ".join(until_start)]
         for id, due_ms, delay_ms, unique, batch in records:
             unique_key = unique.encode()
             if len(unique_key) > UNIQUE_KEY_BYTES_MAX:
@@ -259,14 +269,18 @@ class Delayed:
         batch: bytes | None = await self._storage.call(key, "HGET", key, location.id)
         return count_reply(batch)
 
-    async def begin(self, topic: Topic, partition: int, offset: int, id: str, unique: str | None = None) -> bool:
+    async def begin(
+        self, topic: Topic, partition: int, offset: int, id: str, unique: str | None = None, *, durable: bool = False
+    ) -> bool:
         """Record that a member begins to handle a record with a unique key. Return False if it was cancelled.
 
-        Only in that case does it wait for replicas, as `Results.begin` does.
+        Only in that case, or with `durable`, does it wait for replicas, as `Results.begin` does.
         """
         key = _build_partition_keys(self._prefix, topic.name, partition).unique
         unique_argument = "" if unique is None else f"={unique}"
         args = id, offset, unique_argument
+        if durable:
+            return not await self._write(topic, "begin_unique", (key,), args)
         is_cancelled = await self._calls.run("begin_unique", (key,), args)
         if is_cancelled:
             is_cancelled = await self._write(topic, "begin_unique", (key,), args)

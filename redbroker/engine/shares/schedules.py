@@ -7,10 +7,10 @@ however many processes try.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.types import TopicPartition
-from redbroker.engine.keys import PartitionKeys
+from redbroker.engine.keys import PartitionKeys, ShareKeys
 from redbroker.engine.loads import check_loads, count_reply
 from redbroker.engine.scripts import script
 from redbroker.engine.shares.delayed import check_writable, new_id, read_field_starts, read_fields
@@ -29,6 +29,10 @@ LINE_END = b"\n\0"
 """The end of a schedule's line, and the first byte of its batch. Version 0.8.0 can store other line ends in `text`."""
 ANY = b"any"
 """For set_schedule.lua: replace the schedule, whatever is stored."""
+Firing = Literal["changed", "sent", "busy"]
+"""What has become of the record of a schedule. `changed`: another process has changed or fired the schedule first."""
+FIRINGS: tuple[Firing, ...] = ("changed", "sent", "busy")
+"""The meaning of each reply of set_schedule.lua."""
 
 
 class Schedule(NamedTuple):
@@ -61,6 +65,11 @@ class DueSchedules(NamedTuple):
     now_ms: int
     wait_ms: int | None
     schedules: dict[str, Schedule]
+
+
+def _list_script_keys(keys: PartitionKeys) -> tuple[bytes, ...]:
+    """Return the keys that each call of set_schedule.lua has."""
+    return keys.state, keys.shares, keys.delayed, keys.delayed_batches, keys.schedules, keys.schedule_times
 
 
 class Schedules:
@@ -158,6 +167,22 @@ class Schedules:
         advanced = seen._replace(next_ms=next_ms)
         return await self._swap(topic, name, expected=seen.pack(), value=advanced.pack(), batch=batch)
 
+    async def fire_unless_busy(
+        self, topic: Topic, name: str, seen: Schedule, next_ms: int, batch: bytes, *, id: str, group: str
+    ) -> Firing:
+        """Run a schedule once as `fire` does, with a record that has this `id`, and `name` as its unique key.
+
+        If the group has not finished another record with that key, this only sets the next time.
+        """
+        keys = self._partition_keys(topic)
+        share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, SCHEDULES_PARTITION), group)
+        check_writable(self._pressure, topic, keys)
+        script_keys = (*_list_script_keys(keys), share_keys.held, keys.unique)
+        advanced = seen._replace(next_ms=next_ms)
+        args = (topic.hex, name, seen.pack(), advanced.pack(), id, batch, group)
+        reply: int = await self._write(topic, "set_schedule", script_keys, args)
+        return FIRINGS[reply]
+
     async def _swap(
         self, topic: Topic, name: str, expected: bytes, value: bytes, batch: bytes = b"", id: str = ""
     ) -> bool:
@@ -170,9 +195,9 @@ class Schedules:
         keys = self._partition_keys(topic)
         if value:
             check_writable(self._pressure, topic, keys)
-        script_keys = keys.state, keys.shares, keys.delayed, keys.delayed_batches, keys.schedules, keys.schedule_times
-        args = (topic.hex, name, expected, value, id or new_id(), batch)
-        return bool(await self._write(topic, "set_schedule", script_keys, args))
+        no_group = ""
+        args = (topic.hex, name, expected, value, id or new_id(), batch, no_group)
+        return bool(await self._write(topic, "set_schedule", _list_script_keys(keys), args))
 
     def _partition_keys(self, topic: Topic) -> PartitionKeys:
         """Return the keys of the partition that has the schedules of a topic."""

@@ -28,6 +28,8 @@ DISPENSABLE_ARGUMENTS = frozenset({"delivery", "digest"})
 """Workers of 0.8.0 reject these arguments. The calls also work without them, but then check less."""
 EARLIER_WORKER_S = 30.0
 """For so long after such a rejection, they are left out. Then the worker may have been updated."""
+OPTIONS_BY_ARGUMENT = {"until_start": "unique_until=", "skip_if_busy": "skip_if_busy="}
+"""Workers of 0.9.0 reject these arguments. So they are only sent if the user has set their option."""
 FULL_REQUEST_BYTES = 1 << 19
 WORKER_ERRORS = frozenset(
     {ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.COORDINATOR_NOT_AVAILABLE, ErrorCode.UNSUPPORTED_VERSION}
@@ -126,6 +128,9 @@ class QueueCalls:
         topic = arguments.pop("topic", None)
         if topic is not None:
             call["topic_id"] = topic.id
+        for argument in OPTIONS_BY_ARGUMENT:
+            if argument in arguments and not arguments[argument]:
+                del arguments[argument]
         call["arguments"] = to_json(arguments, bytes_mode="base64")
         connection_name = CONNECTION_NAMES.get(name, "job calls")
         if connection_name not in self._queued_calls:
@@ -147,9 +152,21 @@ class QueueCalls:
             raise result
         if result.error_code == ErrorCode.UNKNOWN_TOPIC_ID:
             self.topics.changed()
+        elif result.error_code == ErrorCode.INVALID_REQUEST:
+            self._raise_if_option_is_unknown(result.error_message or "")
         elif result.error_code in WORKER_ERRORS:
             self._avoid(self._worker)
         return raise_if_error(result)
+
+    def _raise_if_option_is_unknown(self, message: str) -> None:
+        """Raise UNSUPPORTED_VERSION, and avoid the worker, if its message rejects one of `OPTIONS_BY_ARGUMENT`."""
+        argument, _, problem = message.partition(": ")
+        if argument in OPTIONS_BY_ARGUMENT and problem.startswith("Extra inputs"):
+            self._avoid(self._worker)
+            raise KafkaError(
+                ErrorCode.UNSUPPORTED_VERSION,
+                f"A worker is too old for {OPTIONS_BY_ARGUMENT[argument]}. Fix: update the workers first.",
+            )
 
     async def _send_queued_calls(self, connection_name: str) -> None:
         """Send the queued calls of a connection, one request at a time, and resolve their futures until none is left.

@@ -118,7 +118,7 @@ class RemoteStore:
     park = forward_to_worker(Calls.park)
     wake = forward_to_worker(Calls.wake)
     report = forward_to_worker(Calls.report)
-    begin_unique = forward_to_worker(Calls.begin_unique)
+    _begin_unique = forward_to_worker(Calls.begin_unique)
     _cancel_unique = forward_to_worker(Calls.cancel_unique)
     _begin = forward_to_worker(Calls.begin)
 
@@ -130,6 +130,17 @@ class RemoteStore:
         if may_run == "copy" and delivery is not None:
             self._copies_log.add("copy", logging.WARNING, COPY_WARNING, delivery.record_name, id)
         return may_run
+
+    async def begin_unique(
+        self, topic: Topic, number: int, offset: int, id: str, unique: str, until_start: bool = False
+    ) -> bool:
+        """Mark a job with a unique key as begun. A worker of 0.9.0 does that without waiting for replicas."""
+        try:
+            return await self._begin_unique(topic, number, offset, id, unique, until_start)
+        except KafkaError as error:
+            if not until_start or error.code is not ErrorCode.UNSUPPORTED_VERSION:
+                raise
+        return await self._begin_unique(topic, number, offset, id, unique)
 
     async def cancel_unique(self, topic: Topic, unique: str) -> bool:
         """Cancel the waiting job, or delete the schedule, with a unique key. Return whether there was one.

@@ -10,7 +10,8 @@
 -- a call that is repeated with the same id does not store the record again.
 --
 -- `unique` has, for each unique key, "<id> <offset>". The offset is -1 until the record is in the log. The key is free
--- again when the share group has finished the record.
+-- again when the share group has finished the record. If a later record takes the key over before that, the first one
+-- is still found by its id: see begin_unique.lua.
 --
 -- USES     share_ranges
 local DUE_MAX, DUE_BYTES = 200, 524288 -- after so many records or bytes, one call appends no more
