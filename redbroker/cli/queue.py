@@ -420,11 +420,13 @@ def render_queue(queue: QueueSnapshot) -> RenderableType:
         }
         for row in queue["next_delayed"] or ()
     ]
+    has_expired_jobs = any(row.get("expired") for row in queue["functions"])
     functions = [
         {
             "function": row["function"],
             "succeeded": row["succeeded"],
             "failed": row["failed"],
+            **({"expired": row["expired"]} if has_expired_jobs else {}),
             "per minute": round(row["per_minute"], 1),
             "mean": _format_run_time(row["mean_s"]),
             "longest": _format_run_time(row["longest_s"]),

@@ -1,6 +1,7 @@
 """What the processes of a queue report to operators. `app/jobs/reporter.py` stores it, and `engine.activity` keeps it.
 
     functions  by member   JSON [[function, start of a period, first ms, succeeded, failed, total_s, longest_s], …]
+    expired    by member   JSON [[function, start of a period, jobs that have expired], …]
     running    by member   JSON {process, jobs: {record: for how many ms it runs}}, the oldest ones
     errors     by record   why the last attempt of an unfinished job has failed
     limits     by member   JSON [[function, starts_max, span_ms, running_max], …], if it has limits; "" is the queue
@@ -12,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -63,6 +64,7 @@ class FunctionTotals:
     recent: int = 0
     succeeded: int = 0
     failed: int = 0
+    expired: int = 0
     total_s: float = 0
     longest_s: float = 0
 
@@ -106,6 +108,8 @@ async def load_function_stats(engine: Engine, queue: str) -> list[dict[str, Any]
             if period.start_ms > cutoff_ms:
                 first_attempt_ms = min(first_attempt_ms, period.first_ms)
                 totals_by_function[period.function].add(period, is_recent=period.start_ms >= previous_period_ms)
+    for function, count in (await _load_expired_counts(engine, queue, cutoff_ms)).items():
+        totals_by_function[function].expired = count
     rate_start_ms = max(previous_period_ms, first_attempt_ms)
     minutes = max(RATE_MS_MIN, now_ms - rate_start_ms) / 60_000
     return [
@@ -114,11 +118,26 @@ async def load_function_stats(engine: Engine, queue: str) -> list[dict[str, Any]
             "per_minute": totals.recent / minutes,
             "succeeded": totals.succeeded,
             "failed": totals.failed,
-            "mean_s": totals.total_s / (totals.succeeded + totals.failed),
+            "expired": totals.expired,
+            "mean_s": totals.total_s / max(1, totals.succeeded + totals.failed),
             "longest_s": totals.longest_s,
         }
         for name, totals in sorted(totals_by_function.items())
     ]
+
+
+async def _load_expired_counts(engine: Engine, queue: str, cutoff_ms: int) -> Counter[str]:
+    """Load how many jobs of each function have expired in the periods that begin after `cutoff_ms`."""
+    counts = Counter[str]()
+    reports = await engine.activity.read(queue, "expired")
+    for report in reports.values():
+        if len(counts) > FUNCTIONS_MAX:
+            break
+        await asyncio.sleep(0)  # reports can be large, so let other tasks run
+        for function, start_ms, count, *_ in orjson.loads(report.text):
+            if start_ms > cutoff_ms:
+                counts[function] += count
+    return counts
 
 
 async def load_running_jobs(engine: Engine, queue: str, members: Iterable[str]) -> dict[str, Running]:

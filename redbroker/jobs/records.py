@@ -20,7 +20,8 @@ from redbroker.wire.records import Record
 UNIQUE_UNTIL_HEADER = "job-unique-until"
 UNTIL_START = (UNIQUE_UNTIL_HEADER, b"start")
 """The header of a job with `unique_until="start"`."""
-RESERVED_HEADERS = (ID_HEADER, RESULT_HEADER, UNIQUE_HEADER, UNIQUE_UNTIL_HEADER)
+EXPIRES_HEADER = "rb-expires"
+RESERVED_HEADERS = (ID_HEADER, RESULT_HEADER, UNIQUE_HEADER, EXPIRES_HEADER, UNIQUE_UNTIL_HEADER)
 GENERATED_ID = re.compile(f"[0-9a-f]{{{ID_CHARACTERS}}}")
 """The form of the ids that the SDK generates."""
 NO_OFFSET = -1

@@ -55,6 +55,7 @@ async def test_the_attempts_of_all_processes_add_up_for_an_hour(valkey: Server) 
             "function": "nap",
             "succeeded": 54,
             "failed": 6,
+            "expired": 0,
             "per_minute": pytest.approx(29, abs=2),
             "mean_s": pytest.approx(63 / 60, abs=0.01),
             "longest_s": pytest.approx(4, abs=0.01),

@@ -86,6 +86,8 @@ class FunctionRow(TypedDict):
     per_minute: float
     succeeded: int
     failed: int
+    expired: NotRequired[int]
+    """Jobs that were dropped because they did not start in time. Older workers omit it."""
     mean_s: float
     longest_s: float
 

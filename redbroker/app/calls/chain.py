@@ -45,6 +45,7 @@ class Counts:
     inbox_skipped: int = 0
     interrupted: int = 0
     results_dropped: int = 0
+    expired: int = 0
 
 
 class Chain:

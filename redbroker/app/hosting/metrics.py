@@ -208,20 +208,24 @@ def build_outbox_metrics(health: Mapping[str, Any] | None) -> Iterable[Metric]:
 
 
 def build_function_metrics(queues: Iterable[Mapping[str, Any]]) -> list[Metric]:
-    """Return the metrics for failures and durations of attempts at jobs, by queue and job function.
+    """Return the metrics for expired jobs by queue, and for failures and durations of attempts also by function.
 
     The label `function` is empty if the queue has a single worker instead of named functions.
     """
     labels = ("queue", "function")
     failed = CounterMetricFamily("redbroker_client_job_failures", "Attempts at jobs that failed.", labels=labels)
     seconds = HistogramMetricFamily("redbroker_client_job_seconds", "Duration of attempts at jobs.", labels=labels)
+    expired = CounterMetricFamily(
+        "redbroker_client_jobs_expired", "Jobs that were dropped because they did not start in time.", labels=("queue",)
+    )
     for queue in queues:
+        expired.add_metric((queue["queue"],), queue["expired"])
         for function in queue["functions"]:
             upper_bounds = (*map(str, DURATION_BOUNDS_S), "+Inf")
             buckets = list(zip(upper_bounds, accumulate(function["durations"]), strict=True))
             failed.add_metric((queue["queue"], function["function"]), function["failed"])
             seconds.add_metric((queue["queue"], function["function"]), buckets, function["total_s"])
-    return [failed, seconds]
+    return [failed, seconds, expired]
 
 
 def build_dropped_results_metric(queues: Iterable[Mapping[str, Any]]) -> Metric:

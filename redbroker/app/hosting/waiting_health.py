@@ -61,6 +61,7 @@ def _describe_queue(queue: str, waited_s: float) -> dict[str, Any]:
         "running": 0,
         "oldest_running_s": 0.0,
         "at_limit": False,
+        "expired": 0,
         "results_dropped": 0,
         "functions": [],
     }

@@ -28,6 +28,7 @@ class SendOptions(TypedDict, total=False):
     headers: Any
     delay: Duration | None
     at: datetime | None
+    expires: Duration | datetime | None
     unique: str | None
     unique_until: UniqueUntil
     priority: Priority

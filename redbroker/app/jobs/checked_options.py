@@ -11,6 +11,7 @@ from redbroker.app.jobs.job import parse_result_keep_ms
 from redbroker.base.durations import Duration, to_ms
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
+from redbroker.jobs.expiry import Expiry, parse_expiry
 from redbroker.jobs.option_rules import check_unique, check_unique_until, find_unique_key_error, find_worker_error
 from redbroker.jobs.records import GENERATED_ID, ID_HEADER, RESERVED_HEADERS, RESULT_HEADER
 from redbroker.jobs.timetable import list_timetable_warnings
@@ -61,6 +62,7 @@ class CheckedOptions(NamedTuple):
     start: StartTime
     unique: str
     keep_ms: int
+    expiry: Expiry | None
 
 
 def check_job_options(
@@ -70,6 +72,7 @@ def check_job_options(
     headers: Any = (),
     delay: Duration | None = None,
     at: datetime | None = None,
+    expires: Duration | datetime | None = None,
     unique: str | None = None,
     unique_until: UniqueUntil = "end",
     priority: Priority = "normal",
@@ -87,7 +90,17 @@ def check_job_options(
     user_headers = check_user_headers(headers) if headers else ()
     start = _parse_start_time(delay, at)
     keep_ms = parse_result_keep_ms(result) if result else 0
-    return CheckedOptions(topic, key, user_headers, start, unique or "", keep_ms)
+    expiry = None if expires is None else parse_expiry(expires)
+    return CheckedOptions(topic, key, user_headers, start, unique or "", keep_ms, expiry)
+
+
+def build_time_headers(options: CheckedOptions, now_ms: int) -> list[tuple[str, str]]:
+    """Return the headers with the times of a job that is sent at `now_ms`."""
+    headers = []
+    if options.expiry is not None:
+        due_ms = options.start.compute_due_ms(now_ms) or now_ms
+        headers.append(options.expiry.build_job_header(due_ms))
+    return headers
 
 
 def check_waiting_job(record: EncodedRecord | ProducerRecord, unique: str, *, through_worker: bool = False) -> None:

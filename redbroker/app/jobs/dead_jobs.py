@@ -91,7 +91,7 @@ class DeadJobs:
             delivery = Delivery(visible_batches, [dead_range._replace(first_offset=offset)])
             for record, _ in self._decoder.iter_locked_records(topic.name, partition, delivery):
                 error = UnfinishedJob(dead_range.attempts, was_rejected)
-                await self._processor.bury_unless_cancelled(topic, record, dead_range.attempts, error)
+                await self._processor.endings.bury_unless_cancelled(topic, record, dead_range.attempts, error)
             offset = result.batches[-1].next_offset
 
     async def _read_batches(self, read: Read) -> ReadResult | None:

@@ -13,6 +13,7 @@ from redbroker.app.jobs.limits import parse_limit
 from redbroker.app.jobs.signature import Signature
 from redbroker.app.jobs.worker import Target
 from redbroker.base.durations import Duration, parse_time_limit_s
+from redbroker.jobs.expiry import check_expiry_duration
 from redbroker.jobs.option_rules import check_skip_if_busy
 
 if TYPE_CHECKING:
@@ -33,7 +34,15 @@ class DeclaringQueue(FunctionQueue, Protocol):
     options: QueueOptions
 
     def every(
-        self, every: Duration, value: Any, *, unique: str, tz: str, priority: Priority, skip_if_busy: bool
+        self,
+        every: Duration,
+        value: Any,
+        *,
+        unique: str,
+        tz: str,
+        priority: Priority,
+        expires: Duration | None,
+        skip_if_busy: bool,
     ) -> None: ...
 
 
@@ -107,6 +116,7 @@ class FunctionDeclaration:
         timeout_s: Duration | None = None,
         priority: Priority = "normal",
         result: bool | Duration = False,
+        expires: Duration | None = None,
         every: Duration | None = None,
         tz: str = "UTC",
         skip_if_busy: bool = False,
@@ -125,6 +135,7 @@ class FunctionDeclaration:
         timeout_s: Duration | None = None,
         priority: Priority = "normal",
         result: bool | Duration = False,
+        expires: Duration | None = None,
         every: Duration | None = None,
         tz: str = "UTC",
         skip_if_busy: bool = False,
@@ -149,6 +160,7 @@ class FunctionDeclaration:
                      If it catches the CancelledError and returns, that counts as a success
         priority     the default for its jobs: high, normal or low, if the queue has priorities
         result       the default for its jobs: True or a duration stores their state and what they return
+        expires      the default for its jobs: drop one that has not started within this duration after it is due
         every, tz    send a job without arguments again and again, as `Queue.every` does. These jobs have no
                      status and no result: `result` applies only to those that you send
         skip_if_busy  with `every`: send no job while the previous one is unfinished
@@ -171,6 +183,9 @@ class FunctionDeclaration:
         if result:
             parse_result_keep_ms(result)  # raises if it is a wrong duration
             options["result"] = result
+        if expires is not None:
+            check_expiry_duration(expires)
+            options["expires"] = expires
 
         def declare(function: Callable[..., Any]) -> JobFunction[..., Any, Any]:
             if not callable(function):
@@ -203,7 +218,13 @@ class FunctionDeclaration:
             self._add_function(function_name, target)
             if every is not None:
                 queue.every(
-                    every, scheduled_value, unique=function_name, tz=tz, priority=priority, skip_if_busy=skip_if_busy
+                    every,
+                    scheduled_value,
+                    unique=function_name,
+                    tz=tz,
+                    priority=priority,
+                    expires=expires,
+                    skip_if_busy=skip_if_busy,
                 )
             else:
                 warn_of_timetable(every, tz)

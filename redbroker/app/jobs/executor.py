@@ -148,13 +148,17 @@ class JobExecutor:
         self.has_room.set()
 
     async def _run_job(self, job: LockedJob, permit: Permit | None = None) -> None:
-        """Process a job unless it was cancelled, and then start the next ones. An unexpected error stops the runner.
+        """Process a job unless it is cancelled or expired, and start the next ones.
 
-        A job that was held for an outage brings its `permit`.
+        A job that was held for an outage brings its `permit`. An unexpected error stops the runner.
         """
         process = self._processor.process
+        record = job.record
         try:
-            if self._limiter is not None:
+            has_expired = record.headers and self._processor.has_expired(job)
+            if has_expired:
+                self._outages.note_no_permit(self._processor.find_function(record))
+            elif self._limiter is not None:
                 await job.confirm_lock()  # a job that is another's by now must not use up a rate
                 permit = permit or await self._limiter.take_permit(job)
                 if permit is None:
@@ -163,10 +167,12 @@ class JobExecutor:
                 HELD_BY_THREADS.set(permit)
                 START_PERMIT.set(permit)
                 process = partial(process, start_by_s=permit.start_by_s)
-            record = job.record
             # Only a job with a `unique` key can be cancelled here, and that key is in a header.
             if record.headers and is_unique(record) and not await call_with_retries(partial(self._begin_unique, job)):
-                job.finish()  # it was cancelled
+                await self._processor.endings.end(record, "cancelled")
+                job.finish()
+            elif has_expired:
+                await self._processor.expire(job)
             else:
                 await self._chain.run_attempt(process, job, record, job.attempt)
         except asyncio.CancelledError:

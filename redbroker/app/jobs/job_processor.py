@@ -4,10 +4,11 @@
     raises  ──► attempts left: released, and locked again after the backoff of `Retry`
              └── none, or it cannot be decoded: stored in the dead-letter topic, then accepted
     raises because of an outage ──► held, and run again later in the same attempt: see `job_outages.py`
-    is cancelled ──► accepted
+    is cancelled, or has expired ──► accepted
     calls what this process does not know ──► returned, for a process with another version of the app
 
 The job remains locked until one of these is done. So if this process dies, another one continues.
+`endings.py` stores what has become of a job that ends for good.
 """
 
 from __future__ import annotations
@@ -24,24 +25,21 @@ from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.outage_rule import EARLY_CALL, Call
 from redbroker.app.calls.processes.template import TemplateError
 from redbroker.app.jobs.attempt import Attempt, CanStop, RunningAttempts
+from redbroker.app.jobs.endings import JobEndings
 from redbroker.app.jobs.job import Job, TryAgain
-from redbroker.app.jobs.job_results import encode_error, encode_result, find_result_type, find_unstored_reason
+from redbroker.app.jobs.job_results import encode_result, find_result_type, find_unstored_reason
 from redbroker.app.jobs.reporter import NO_ERROR
 from redbroker.app.jobs.signature import Signature, UnknownCall
 from redbroker.app.jobs.worker import ONLY
-from redbroker.app.retries import Retry, parse_origin
-from redbroker.app.sending.copies import send_to_dlq
+from redbroker.app.retries import Retry
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error, format_error_location
 from redbroker.base.folded_log import RateLimitedLog, Reminders
-from redbroker.base.types import format_record_position
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import record_error
-from redbroker.engine.shares.delayed import UNIQUE_KEY_BYTES_MAX
-from redbroker.engine.shares.deliveries import DEAD_LETTER_MEMBER
 from redbroker.engine.shares.results import UNFINISHED_MS
-from redbroker.jobs.records import is_unique, parse_function_name, read_job_id, read_unique_key, wants_result
-from redbroker.jobs.store import ResultDroppedError
+from redbroker.jobs.expiry import read_expiry_ms
+from redbroker.jobs.records import parse_function_name, read_job_id, wants_result
 
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
@@ -53,7 +51,6 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.worker import Worker
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
-    from redbroker.engine.metadata.topic import Topic
     from redbroker.jobs.store import QueueStore
 
 
@@ -66,6 +63,8 @@ UNKNOWN_DELAY_MS_MAX = 60_000
 """After this delay, such a job is offered again. Each returned job adds a millisecond, so that very many of them leave
 time for the other jobs."""
 UNKNOWN_REASONS_MAX = 100
+UNKNOWN_FUNCTION = "(unknown)"
+"""The name under which expired jobs are counted if this process lacks their function."""
 
 
 class UnfinishedJob(Exception):
@@ -148,7 +147,7 @@ class JobProcessor:
         self._unknown_job_count = 0
         self._old_jobs_log = RateLimitedLog(log)
         self._reminders = Reminders(log)
-        self._dropped_results_log = RateLimitedLog(log)
+        self.endings = JobEndings(queue, sender, store, chain=chain, reporter=reporter, outages=outages)
         self._last_unknown_job_ms = 0
         self.running_attempts = RunningAttempts()
         """The attempts at jobs with `result=` that run now."""
@@ -178,6 +177,20 @@ class JobProcessor:
             callee = callee or self._callees.get(parse_function_name(record.value))
         return None if callee is None else callee.name
 
+    def has_expired(self, job: LockedJob) -> bool:
+        """Return whether a job has had no attempt, and its time to start is over."""
+        record = job.record
+        expiry_ms = read_expiry_ms(record.headers, record.timestamp_ms)
+        return expiry_ms != math.inf and job.attempt == 1 and self._sender.clock.now_ms() > expiry_ms
+
+    async def expire(self, job: LockedJob) -> None:
+        """Finish a job that has expired, without calling its function. Raises KafkaError."""
+        await job.confirm_lock()  # another process may have started it in time
+        attempt = self._create_attempt(job) if wants_result(job.record) else None
+        function = self.find_function(job.record)
+        await self.endings.expire(job.record, attempt, UNKNOWN_FUNCTION if function is None else function)
+        job.finish()
+
     async def process(self, job: LockedJob, span: Any, start_by_s: float = math.inf) -> None:
         """Decode a job, call its function, and finish the job: as succeeded, for a retry, or as a dead letter.
 
@@ -203,11 +216,12 @@ class JobProcessor:
         handler = callee.handler
         handler.check_threads()
         if attempt is not None and not await attempt.begin(min(job.attempt, callee.retry.attempts)):
-            job.finish()  # it was cancelled
+            await self.endings.end(job.record, "cancelled")
+            job.finish()
             return
         if job.attempt > callee.retry.attempts:
             # The last allowed attempt has no stored outcome, for example because its process died.
-            await self._bury_unfinished(record, attempt, job.attempt - 1, UnfinishedJob(job.attempt - 1))
+            await self.endings.bury_unfinished(record, attempt, job.attempt - 1, UnfinishedJob(job.attempt - 1))
             job.finish()
             return
         if attempt is not None:
@@ -236,6 +250,7 @@ class JobProcessor:
             # If the lock is lost, another process may run the job by now, and the stored state is that process's.
             if attempt is not None and job.is_locked:
                 await attempt.store_returned()
+            self._keep_from_expiring(job, callee.retry)
             raise
         except TemplateError:
             job.finish("return")  # the function has not begun, so the job goes back without losing an attempt
@@ -260,9 +275,23 @@ class JobProcessor:
             encoded_result = callee.encode_result(result)
             if unstored_reason := find_unstored_reason(encoded_result):
                 self._warn_of_unstored_result(callee, record, unstored_reason)
-            await self._store_result(attempt, record, encoded_result)
-        self._counts.handled += 1
+            await self.endings.end(record, "succeeded", attempt, encoded_result)
+        elif record.headers:
+            await self.endings.end(record, "succeeded")
+        else:
+            self._counts.handled += 1  # all that `end` would do for a job without options
         job.finish()
+
+    def _keep_from_expiring(self, job: LockedJob, retry: Retry) -> None:
+        """Count the interrupted first run of a job with `expires=` as an attempt, so that it is not dropped half done.
+
+        Only the number of its attempt tells the next process that it has started.
+        """
+        record = job.record
+        if job.attempt > 1 or read_expiry_ms(record.headers, record.timestamp_ms) == math.inf:
+            return
+        if retry.attempts != 1 or self.has_expired(job):  # its only attempt is kept while it can still start in time
+            job.finish("release")
 
     async def _hold_for_outage(
         self, job: LockedJob, attempt: Attempt | None, callee: Callee, call: Call, error: Exception
@@ -283,20 +312,6 @@ class JobProcessor:
             job.attempt,
             is_overdue=lambda: job.is_overdue,
         )
-
-    async def _store_result(self, attempt: Attempt, record: ConsumerRecord, result: bytes | None) -> None:
-        """Store the result of a job. If a worker drops it, count and log that: the job ends nevertheless."""
-        try:
-            await attempt.store_result(result)
-        except ResultDroppedError as reason:
-            self._counts.results_dropped += 1
-            self._dropped_results_log.add(
-                "dropped result",
-                logging.ERROR,
-                "%s has ended, but its result was not stored, so its status says that it has failed. Reason: %s",
-                format_record_position(record.topic, record.partition, record.offset),
-                reason,
-            )
 
     def _warn_of_unstored_result(self, callee: Callee, record: ConsumerRecord, reason: str) -> None:
         """Log that a function has returned a value that cannot be stored. Each function has its own rate limit."""
@@ -345,7 +360,8 @@ class JobProcessor:
             self._return_unknown_job(job, str(error))
             return
         if attempt is not None and not await attempt.begin(job.attempt):
-            job.finish()  # it was cancelled
+            await self.endings.end(job.record, "cancelled")
+            job.finish()
             return
         # Add the failure to the statistics of the job's function, if the value names one that this process has.
         with contextlib.suppress(ValueError, KeyError, TypeError):
@@ -405,11 +421,11 @@ class JobProcessor:
             is_cancelled = await attempt.store_failure(format_error(error), delay_ms)
             if is_cancelled:
                 log.info("%s was cancelled while it ran.", job.name)
-                await self._store_result(attempt, record, result=None)
+                await self.endings.end(record, "cancelled", attempt)
                 job.finish()
                 return
         if delay_ms is None:
-            await self._bury(record, attempt, attempt_number, error, retry)
+            await self.endings.bury(record, attempt, attempt_number, error, retry)
             job.finish()
             return
         self._chain.note_failure(record, error)
@@ -425,81 +441,6 @@ class JobProcessor:
             format_error_location(error),
             exc_info=None if isinstance(error, TryAgain) else self._tracebacks.return_if_new(error),
         )
-
-    async def bury_unless_cancelled(
-        self, topic: Topic, record: ConsumerRecord, attempts: int, error: Exception
-    ) -> None:
-        """Make a dead letter of a job that the reader has locked for that, unless it was cancelled.
-
-        The caller acknowledges the job. Raises KafkaError.
-        """
-        if is_unique(record):
-            job_id = read_job_id(record)[:UNIQUE_KEY_BYTES_MAX]
-            unique = read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
-            if not await self._store.begin_unique(topic, record.partition, record.offset, job_id, unique):
-                return
-        attempt = None
-        if wants_result(record):
-            attempt = Attempt(self._store, self._queue, record, DEAD_LETTER_MEMBER, attempts, is_overdue=lambda: False)
-        await self._bury_unfinished(record, attempt, attempts, error)
-
-    async def _bury_unfinished(
-        self, record: ConsumerRecord, attempt: Attempt | None, attempts: int, error: Exception
-    ) -> None:
-        """Make a dead letter of a job whose last attempt has no outcome. If it was cancelled, only store that."""
-        if attempt is not None and await attempt.store_failure(format_error(error), retry_delay_ms=None):
-            await self._store_result(attempt, record, result=None)
-            return
-        await self._bury(record, attempt, attempts, error)
-
-    async def _bury(
-        self,
-        record: ConsumerRecord,
-        attempt: Attempt | None,
-        attempts: int,
-        error: Exception,
-        retry: Retry | None = None,
-    ) -> None:
-        """Store a job in the dead-letter topic after its last attempt, or log it if the queue has no such topic.
-
-        For a job with `result=`, the error is stored as its result. A batch that cannot be decoded becomes one dead
-        letter, with the offset of its first job. The caller acknowledges the job.
-        """
-        if isinstance(record.value, BrokenBatchError):
-            if record.offset != record.value.first:
-                return
-            error = record.value
-            record = record._replace(value=record.value.batch)
-        self._chain.note_failure(record, error)
-        history = parse_origin(record)
-        if history.topic != record.topic:
-            # The job's sender has copied the headers of a record from another topic. Ignore the origin in them:
-            # otherwise a redrive would send this dead letter to that topic.
-            history = parse_origin(record._replace(headers=()))
-        history = history._replace(attempts=attempts - 1)  # the attempts before the one that has just failed
-        if self._queue.dlq is not None:
-            await send_to_dlq(
-                self._sender,
-                self._queue.dlq,
-                record,
-                error,
-                group=self._queue.name,
-                before=history,
-                tracebacks=self._tracebacks,
-                hint=self._outages.outages.format_hint(error, retry),
-            )
-        else:
-            name = format_record_position(history.topic, history.partition, history.offset)
-            log.error(
-                "%s failed for the last time. To keep such jobs, set dlq=True. The error: %s%s",
-                name,
-                format_error(error),
-                format_error_location(error),
-                exc_info=self._tracebacks.share(error, name),
-            )
-        if attempt is not None:
-            await self._store_result(attempt, record, encode_error(error))
-        self._counts.dead += 1
 
 
 def choose_retry_delay_ms(retry: Retry, attempt_number: int, error: Exception) -> int | None:

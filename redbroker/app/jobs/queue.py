@@ -27,6 +27,7 @@ from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.blocking_queue import BlockingQueue
 from redbroker.app.jobs.checked_options import (
     CheckedOptions,
+    build_time_headers,
     check_job_options,
     check_waiting_job,
     join_headers,
@@ -50,6 +51,7 @@ from redbroker.engine.metadata.configs import KEEP
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.changes import STORE_TIMEOUT_S
+from redbroker.jobs.expiry import check_expiry_duration
 from redbroker.jobs.option_rules import check_schedule_name, check_skip_if_busy, check_unique
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import (
@@ -252,6 +254,7 @@ class Queue(Generic[V]):
         headers: Any = (),
         delay: Duration | None = None,
         at: datetime | None = None,
+        expires: Duration | datetime | None = None,
         unique: str | None = None,
         unique_until: UniqueUntil = "end",
         priority: Priority = "normal",
@@ -267,6 +270,8 @@ class Queue(Generic[V]):
 
         key, headers  the key and the headers of the job's record. Its function finds them in `Job`
         delay, at     when the job can start: after a duration such as "30s", or at a time with a time zone
+        expires       drop the job if it has not started by then: a duration that counts from when the job is due, or
+                      a time with a time zone
         unique        store nothing if an unfinished job has the same `unique` string and the same priority
         unique_until  with "start", a job that has started does not count for `unique`: this one takes its key over
         priority      high, normal or low, if the queue has priorities
@@ -297,6 +302,7 @@ class Queue(Generic[V]):
             headers=headers,
             delay=delay,
             at=at,
+            expires=expires,
             unique=unique,
             unique_until=unique_until,
             priority=priority,
@@ -322,6 +328,7 @@ class Queue(Generic[V]):
                 headers=options.headers,
                 delay=delay,
                 at=at,
+                expires=expires,
                 unique=unique,
                 unique_until=unique_until,
                 priority=priority,
@@ -335,10 +342,14 @@ class Queue(Generic[V]):
                 raise ValueError("A schedule cannot have unique_until. Fix: remove it, or use skip_if_busy=True.")
             check_schedule_name(unique)
             warn_of_timetable(every, tz)
-            record = await self.sender.encode(options.topic, value, key=options.key, headers=options.headers)
+            check_expiry_duration(expires)
+            headers = options.headers
+            if options.expiry is not None:
+                headers = join_headers(headers, [options.expiry.build_schedule_header()])
+            record = await self.sender.encode(options.topic, value, key=options.key, headers=headers)
             await self._waiting_jobs.schedule(record, every, tz, unique, skip_if_busy)
             return SentJob(unique)
-        if options.start.is_later or unique or result or self.sender.results:
+        if options.start.is_later or unique or result or options.expiry or self.sender.results:
             return await self._send_with_id(value, options, unique_until)
         sent = await self._append_job(options.topic, value, options.key, options.headers)
         return SentJob(format_record_position(sent.topic, sent.partition, sent.offset))
@@ -346,13 +357,15 @@ class Queue(Generic[V]):
     async def _send_with_id(self, value: V, options: CheckedOptions, unique_until: UniqueUntil) -> SentJob:
         """Send a job with a generated id in its headers, because its offset cannot serve as the id.
 
-        That applies to a job that is delayed, is unique, has `result=`, or is sent by a handler with `exactly_once`.
-        Such a handler collects all that it sends in a buffer, which is stored when the handler has returned.
+        That applies to a job that is delayed, is unique, expires, has `result=`, or is sent by a handler with
+        `exactly_once`. Such a handler collects all that it sends in a buffer, which is stored when it has returned.
         """
-        topic, key, user_headers, start, unique, keep_ms = options
+        topic, key, user_headers, start, unique, keep_ms, expiry = options
         buffer = self.sender.results
         job_id = new_id() if buffer is None else buffer.new_job_id()
         job_headers = [(ID_HEADER, job_id)]
+        if expiry is not None:
+            job_headers += build_time_headers(options, self.sender.clock.now_ms())
         origin = None
         if keep_ms:
             origin = self._build_origin(value, options)
@@ -413,6 +426,7 @@ class Queue(Generic[V]):
         *,
         unique: str,
         tz: str = "UTC",
+        expires: Duration | None = None,
         skip_if_busy: bool = False,
         key: str | bytes | None = None,
         headers: Any = (),
@@ -424,6 +438,7 @@ class Queue(Generic[V]):
 
         every    as for cron, "0 3 * * *" for each day at 3:00, or an interval, such as "15m"
         tz       the time zone for cron, such as "Europe/Berlin"
+        expires  drop a job that has not started within this duration after its time
         unique   the name of the schedule. A schedule with the same name is replaced. `cancel` deletes it
 
         With `skip_if_busy=True`, no job is sent while the previous one waits, runs, or waits for a retry. Each job then
@@ -442,6 +457,7 @@ class Queue(Generic[V]):
             raise RuntimeError('The app is running. Fix: `await queue.send(…, every="…", unique="…")`.')
         warn_of_timetable(every, tz)  # raises if one of them is wrong
         check_unique(unique)
+        check_expiry_duration(expires)
         if skip_if_busy:
             check_skip_if_busy(every, unique)
         options = check_job_options(self.options, key=key, headers=headers, priority=priority)
@@ -458,6 +474,7 @@ class Queue(Generic[V]):
                 "tz": tz,
                 "skip_if_busy": skip_if_busy,
                 "unique": unique,
+                **({} if expires is None else {"expires": expires}),
             }
         )
 

@@ -11,6 +11,7 @@ import logging
 import os
 import socket
 from bisect import bisect_left
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -106,6 +107,8 @@ class Reporter:
         self._counted_totals = {name: stats.totals for name, stats in self.stats_by_function.items()}
         self._periods = dict[tuple[str, int], Period]()
         self._has_unstored_counts = False
+        self._expired_counts = Counter[tuple[str, int]]()  # by function, and start of the period
+        self._reported_expired_rows = list[tuple[str, int, int]]()
         self._errors = dict[str, bytes]()
         self._reported_jobs = set[tuple[str, float]]()
         self._reported_s = 0.0
@@ -129,6 +132,11 @@ class Reporter:
         if len(self._errors) < ERRORS_MAX:
             self._errors[build_job_key(job)] = error[:ERROR_CHARACTERS].encode(errors="replace")
 
+    def note_expired(self, function: str) -> None:
+        """Count a job that has expired, for the next report."""
+        now_ms = self._clock.now_ms()
+        self._expired_counts[function, now_ms - now_ms % PERIOD_MS] += 1
+
     async def run(self) -> None:
         """Report regularly while the process has jobs or a report has failed, until cancelled."""
         while True:
@@ -146,6 +154,7 @@ class Reporter:
         try:
             await self._store_running()
             await self._store_functions()
+            await self._store_expired()
             if errors := self._errors.copy():
                 await self._store.report("errors", errors)
                 # Forget the errors that are stored now, and keep those that were noted during the `await`.
@@ -186,6 +195,22 @@ class Reporter:
             rows = [tuple(period) for period in self._periods.values()]
             await self._store.report("functions", {self._member_id: orjson.dumps(rows)})
             self._has_unstored_counts = False
+
+    async def _store_expired(self) -> None:
+        """Store how many jobs have expired in each period of the last hour, if that has changed."""
+        cutoff_ms = self._clock.now_ms() - HOUR_MS - PERIOD_MS
+        for function, start_ms in list(self._expired_counts):
+            if start_ms <= cutoff_ms:
+                del self._expired_counts[function, start_ms]
+        rows = [(function, start_ms, count) for (function, start_ms), count in self._expired_counts.items()]
+        if rows == self._reported_expired_rows:
+            return
+        try:
+            await self._store.report("expired", {self._member_id: orjson.dumps(rows)})
+        except KafkaError as error:
+            if error.retriable:  # otherwise the worker is too old to know this report
+                raise
+        self._reported_expired_rows = rows
 
     def _add_to_period(self, function: str, stats: Attempts, start_ms: int) -> None:
         """Add the attempts of a function that have ended since the last call to the period from `start_ms`."""

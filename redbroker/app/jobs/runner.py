@@ -244,6 +244,7 @@ class QueueRunner(Runner):
             "retried": counts.retried,
             "inbox_skipped": counts.inbox_skipped,
             "dead": counts.dead,
+            "expired": counts.expired,
             "results_dropped": counts.results_dropped,
             "functions": self.reporter.describe_functions(),
             "outage": self.outages.health(),

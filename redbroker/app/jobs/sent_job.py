@@ -26,6 +26,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
 from redbroker.client.serializers import JSON, describe_error
 from redbroker.engine.shares.delayed import RecordLocation
+from redbroker.jobs.expiry import EXPIRED_ERROR, EXPIRED_RESULT
 from redbroker.jobs.origin import Origin, encode_no_result
 from redbroker.jobs.records import GENERATED_ID, NO_OFFSET
 from redbroker.jobs.repeated import call_with_retries
@@ -40,7 +41,7 @@ __all__ = ["BlockingSentJob", "JobStatus", "SentJob"]
 log = logging.getLogger(get_earlier_logger_name(__name__))
 
 R = TypeVar("R", default=Any)
-State = Literal["delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled"]
+State = Literal["delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled", "expired"]
 REQUEST_TIMEOUT_S = 5.0
 """Time limit of `status` and `cancel` while Redis is unreachable: a web request waits."""
 FUNCTION_CHECK_S = 0.5
@@ -59,7 +60,7 @@ OTHER_FUNCTION = (
 class JobStatus:
     """The state of a job at one moment: `SentJob.status` returns it.
 
-    state     delayed, waiting, running or retrying; at the end succeeded, failed or cancelled
+    state     delayed, waiting, running or retrying; at the end succeeded, failed, cancelled or expired
     function  the name of the job's function; empty in a queue with `@queue.worker`
     attempt   the number of the last attempt that has begun, or 0
     progress  what this attempt has last reported, or None. Up to 64 KiB of JSON, stored up to ten times per second
@@ -79,8 +80,8 @@ class JobStatus:
 
     @property
     def has_ended(self) -> bool:
-        """Whether the job has succeeded, has failed or was cancelled."""
-        return self.state in ("succeeded", "failed", "cancelled")
+        """Whether the job has succeeded, failed or expired, or was cancelled."""
+        return self.state in ("succeeded", "failed", "cancelled", "expired")
 
 
 class LoadedJob(NamedTuple):
@@ -152,8 +153,8 @@ class SentJob(Generic[R]):
         Otherwise it has the types of JSON. It is stored for an hour, unless `result=` was another duration.
 
         Raises `JobError` if the job has failed for the last time, or if no result can come any more, for example
-        because it was cancelled. Raises TimeoutError after `timeout_s`; the job continues then. Raises RuntimeError if
-        it was sent without `result=`, or by the current handler with `exactly_once` or `inbox`.
+        because it was cancelled or has expired. Raises TimeoutError after `timeout_s`; the job continues then. Raises
+        RuntimeError if it was sent without `result=`, or by the current handler with `exactly_once` or `inbox`.
         """
         sender = self._get_sender()
         timeout_s = parse_wait_s("timeout_s", timeout_s)
@@ -188,7 +189,7 @@ class SentJob(Generic[R]):
         return await sender.calls.run_async(load_status)
 
     async def cancel(self) -> bool:
-        """Cancel the job. Return False if there is no such job, or if it has succeeded or failed.
+        """Cancel the job. Return False if there is no such job, or if it has succeeded, failed or expired.
 
             was_cancelled = await app.job(job_id).cancel()
 
@@ -387,6 +388,8 @@ class SentJob(Generic[R]):
                 final_state = "succeeded"
             elif state.cancel:
                 final_state = "cancelled"
+            elif state.value == EXPIRED_RESULT:
+                return status_with("expired")
             else:
                 final_state = "failed"
             try:
@@ -395,6 +398,8 @@ class SentJob(Generic[R]):
                 return status_with(final_state, error=None if final_state == "cancelled" else str(error))
         if state.is_running:
             return status_with("running", error=state.error)
+        if state.error == EXPIRED_ERROR:  # its result follows
+            return status_with("waiting")
         # The job does not run now. `until` is the time until which its last attempt counted as running. A process that
         # puts the job back sets it to 0. Any other value means that the lock has expired, which uses up the attempt.
         has_lost_lock = state.attempt > 0 and state.until != b"0"
@@ -462,7 +467,7 @@ class BlockingSentJob(Generic[R]):
             total = sums.blocking.send([1, 2], result=True).result(timeout_s=10)
 
         Raises `JobError` if the job has failed for the last time, or if no result can come any more, for example
-        because it was cancelled. Raises TimeoutError after `timeout_s`; the job continues then.
+        because it was cancelled or has expired. Raises TimeoutError after `timeout_s`; the job continues then.
         """
         end_s = time.monotonic() + parse_wait_s("timeout_s", timeout_s)
         self._job._prepare_blocking_call()
@@ -477,7 +482,7 @@ class BlockingSentJob(Generic[R]):
         return self._sender.calls.run(self._job.status, only_reads=True)
 
     def cancel(self) -> bool:
-        """Cancel the job. Return False if there is no such job, or if it has succeeded or failed.
+        """Cancel the job. Return False if there is no such job, or if it has succeeded, failed or expired.
 
         A job that waits does not start. A running one is stopped soon, unless it is a synchronous function in a thread.
         Raises KafkaError after 5 s if Redis is unreachable or a replica is missing: call it again then.

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.app.jobs.checked_options import check_job_options, join_headers
+from redbroker.app.jobs.checked_options import build_time_headers, check_job_options, join_headers
 from redbroker.app.jobs.plain import build_unsupported_error
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.job_rows import build_origin, get_unique_key, load_job_state, needs_sending, store_duplicate
@@ -78,13 +78,14 @@ def make_job_event(
     headers: Any = (),
     delay: Duration | None = None,
     at: datetime | None = None,
+    expires: Duration | datetime | None = None,
     unique: str | None = None,
     unique_until: UniqueUntil = "end",
     priority: Priority = "normal",
     result: bool | Duration = False,
     **unsupported: Any,
 ) -> Event:
-    """Encode a job as a row of the outbox. A `delay` begins now, not when the row is sent.
+    """Encode a job as a row of the outbox. `delay` and `expires` count from now, not from when the row is sent.
 
     It takes the arguments of `Queue.send`, and raises TypeError for those that the outbox does not support.
     """
@@ -97,12 +98,14 @@ def make_job_event(
         headers=headers,
         delay=delay,
         at=at,
+        expires=expires,
         unique=unique,
         unique_until=unique_until,
         priority=priority,
         result=result,
     )
-    job_headers = [(ID_HEADER, job_id)]
+    now_ms = queue.sender.clock.now_ms()
+    job_headers = [(ID_HEADER, job_id), *build_time_headers(options, now_ms)]
     if options.keep_ms:
         job_headers.append((RESULT_HEADER, str(options.keep_ms)))
     if options.unique:
@@ -112,7 +115,7 @@ def make_job_event(
         "function": queue._find_function_name(value),
         "unique": options.unique,
         "keep_ms": options.keep_ms,
-        "due_ms": options.start.compute_due_ms(queue.sender.clock.now_ms()),
+        "due_ms": options.start.compute_due_ms(now_ms),
     }
     if unique_until == "start":
         job_headers.append((UNIQUE_UNTIL_HEADER, unique_until))

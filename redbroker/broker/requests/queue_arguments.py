@@ -31,7 +31,7 @@ VALUES_MAX_BY_CALL = {
     "wake": 250,
 }
 """The calls whose JSON arguments may contain more than `VALUES_MAX` values."""
-REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288, "limits": 65_536}
+REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288, "limits": 65_536, "expired": 524_288}
 Attempts = Annotated[int, Field(ge=0, le=10**9)]
 SpanMs = Annotated[int, Field(ge=0, le=SPAN_MS_MAX)]
 Seconds = Annotated[float, Field(ge=-1e12, le=1e12)]
@@ -39,6 +39,8 @@ PERIODS = TypeAdapter[Any](
     Annotated[list[tuple[BoundedString, Ms, Ms, Attempts, Attempts, Seconds, Seconds]], Field(fail_fast=True)]
 )
 """Validates a report on functions. Each row has the fields of `Period` in `jobs/activity.py`."""
+EXPIRED_COUNTS = TypeAdapter[Any](Annotated[list[tuple[BoundedString, Ms, Attempts]], Field(fail_fast=True)])
+"""Validates a report on expired jobs. Each row has a function, the start of a period, and a count."""
 RUNNING = TypeAdapter(tuple[BoundedString, dict[BoundedString, Ms]])
 """Validates a report on running jobs: the process, and for how long each job has run."""
 REPORTED_LIMITS = TypeAdapter[Any](
@@ -114,29 +116,33 @@ def rebuild_job_batches(
 def check_report(part: str, report_json: bytes) -> None:
     """Raise ValueError if a member's report is too large, or if the commands of operators could not read it.
 
-    `part` is "errors", "running", "functions" or "limits". `jobs/activity.py` describes their formats.
+    `jobs/activity.py` describes the format of each `part`.
     """
     if len(report_json) > REPORT_BYTES_MAX[part]:
         raise ValueError(f"A report on {part} can have at most {REPORT_BYTES_MAX[part]:,} bytes.")
     # Strict validation needs tuples, so JSON arrays are converted. A value of the wrong type is replaced by the
     # placeholder False. Pydantic rejects that too, but does not copy a large value into its error.
     if part == "functions":
-        report = orjson.loads(report_json)
-        rows: object = False
-        if isinstance(report, list):
-            rows = [tuple(row) if isinstance(row, list) else False for row in report]
+        rows = _parse_rows(report_json)
         for _function, _start_ms, _first_ms, succeeded, failed, *_ in PERIODS.validate_python(rows, strict=True):
             if succeeded + failed == 0:
                 raise ValueError("A period has no attempts.")
     if part == "limits":
-        report = orjson.loads(report_json)
-        rows = False
-        if isinstance(report, list):
-            rows = [tuple(row) if isinstance(row, list) else False for row in report]
+        rows = _parse_rows(report_json)
         for _function, starts_max, span_ms, _running_max in REPORTED_LIMITS.validate_python(rows, strict=True):
             if starts_max and not span_ms:
                 raise ValueError("A rate has no span.")
+    if part == "expired":
+        EXPIRED_COUNTS.validate_python(_parse_rows(report_json), strict=True)
     if part == "running":
         report = orjson.loads(report_json)
         fields = (report.get("process"), report.get("jobs")) if isinstance(report, dict) else False
         RUNNING.validate_python(fields, strict=True)
+
+
+def _parse_rows(report_json: bytes) -> object:
+    """Return a JSON array of arrays as a list of tuples, with False in place of what is no array."""
+    report = orjson.loads(report_json)
+    if not isinstance(report, list):
+        return False
+    return [tuple(row) if isinstance(row, list) else False for row in report]

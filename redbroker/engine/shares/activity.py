@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-Part = Literal["functions", "running", "errors", "limits"]
+Part = Literal["functions", "running", "errors", "limits", "expired"]
 """What a process of the queue may report."""
 GroupPart = Literal["outages"]
 """What a member of any group may report."""
@@ -34,6 +34,7 @@ LIMITS: Mapping[StoredPart, tuple[int, int]] = {
     "running": (3_900_000, 1_000),
     "errors": (7 * 86_400_000, 5_000),
     "limits": (3_900_000, 2_000),
+    "expired": (3_900_000, 1_000),
     "outages": (60_000, 1_000),
     "emptied": (30 * 86_400_000, 5_000),
 }
@@ -53,6 +54,7 @@ AT_ONCE: Mapping[StoredPart | ClusterPart, int] = {
     "running": 100,
     "errors": 1_000,
     "limits": 100,
+    "expired": 10,
     "outages": 100,
     "emptied": 1_000,
 }

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from redbroker import RedBroker, Retry
-from redbroker.app.jobs import job_processor
+from redbroker.app.jobs import endings
 from redbroker.base.errors import ErrorCode, KafkaError
 from tests.support.engines import records_in
 from tests.support.servers import Server
@@ -30,7 +30,7 @@ async def test_a_failed_job_is_not_lost_if_its_dead_letter_cannot_be_stored_at_f
         raise ValueError(number)
 
     with monkeypatch.context() as patch:
-        patch.setattr(job_processor, "send_to_dlq", fail_once)
+        patch.setattr(endings, "send_to_dlq", fail_once)
         async with app:
             await jobs.send(1)
             await until(lambda: records_in(app.connection.engine, "jobs.dlq"), 60)

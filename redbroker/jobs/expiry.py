@@ -1,0 +1,71 @@
+"""When a job expires: the option `expires=`, the header that stores it, and the result of a job that has expired.
+
+The header has a time in ms since 1970. All jobs of a schedule have the same headers, so there it is `+` and a duration
+in ms. That counts from the timestamp of the record, which is the scheduled time.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from datetime import datetime
+from typing import NamedTuple
+
+from redbroker.base.durations import Duration, to_ms
+from redbroker.base.resent_header import CORRECTED_HEADER, RESENT_HEADER, Headers
+from redbroker.jobs.records import EXPIRES_HEADER
+
+HEADER_VALUE = re.compile(rb"\+?\d{1,18}")
+EXPIRED_ERROR = "The job has expired: it did not start within its expires=."
+EXPIRED_RESULT = b"!" + EXPIRED_ERROR.encode()
+"""It has the form of an error, so versions that do not know it say that the job has failed."""
+
+
+class Expiry(NamedTuple):
+    """The option `expires=`: a job must start by the time `at_ms`, or `after_ms` after it is due. The other is 0."""
+
+    at_ms: int = 0
+    after_ms: int = 0
+
+    def build_job_header(self, due_ms: int) -> tuple[str, str]:
+        """Return the header for a job that can start at `due_ms`."""
+        return EXPIRES_HEADER, str(self.at_ms or due_ms + self.after_ms)
+
+    def build_schedule_header(self) -> tuple[str, str]:
+        """Return the header for the jobs of a schedule."""
+        return EXPIRES_HEADER, f"+{self.after_ms}"
+
+
+def parse_expiry(expires: Duration | datetime) -> Expiry:
+    """Convert the option `expires=` of one job. Raises ValueError if it is wrong."""
+    if not isinstance(expires, datetime):
+        return Expiry(after_ms=to_ms("expires", expires, min_ms=1))
+    if expires.utcoffset() is None:
+        raise ValueError(
+            f"expires = {expires!r} has no time zone. Fix: expires=datetime(…, tzinfo=ZoneInfo('Europe/Berlin'))."
+        )
+    return Expiry(at_ms=max(1, round(expires.timestamp() * 1000)))
+
+
+def check_expiry_duration(expires: Duration | datetime | None) -> None:
+    """Raise ValueError unless `expires=` of a function or a schedule is a duration or None."""
+    if expires is not None and parse_expiry(expires).at_ms:
+        raise ValueError(
+            "expires= of a function or a schedule cannot be a datetime, because all later jobs would be dropped. Fix:"
+            ' pass a duration, such as expires="10m".'
+        )
+
+
+def read_expiry_ms(headers: Headers, timestamp_ms: int) -> float:
+    """Return the last time at which the job in a record may start, or infinity if it does not expire.
+
+    A dead letter that was sent again does not expire: it has started in time once, and a person wants it to run.
+    """
+    for name, value in headers:
+        if name != EXPIRES_HEADER:
+            continue
+        is_resent = any(other in (RESENT_HEADER, CORRECTED_HEADER) for other, _ in headers)
+        if is_resent or value is None or not HEADER_VALUE.fullmatch(value):
+            break
+        return timestamp_ms + int(value) if value[:1] == b"+" else int(value)
+    return math.inf
