@@ -62,6 +62,7 @@ if TYPE_CHECKING:
     from redbroker.engine.shares.activity import Activity, GroupPart
     from redbroker.engine.shares.dead_letters import DeadLetters
     from redbroker.engine.shares.delayed import Delayed
+    from redbroker.engine.shares.job_sets import JobSets
     from redbroker.engine.shares.limits import Limits
     from redbroker.engine.shares.results import Results
     from redbroker.engine.shares.schedules import Schedules
@@ -103,6 +104,7 @@ class Engine:
     dead_letters: DeadLetters
     delayed: Delayed
     schedules: Schedules
+    job_sets: JobSets
     results: Results
     activity: Activity
     limits: Limits

@@ -52,6 +52,7 @@ from redbroker.engine.shares.cancelled_jobs import CancelledJobs
 from redbroker.engine.shares.dead_letters import DeadLetters
 from redbroker.engine.shares.delayed import Delayed
 from redbroker.engine.shares.deliveries import Deliveries
+from redbroker.engine.shares.job_sets import JobSets
 from redbroker.engine.shares.limits import Limits
 from redbroker.engine.shares.results import Results
 from redbroker.engine.shares.schedules import Schedules
@@ -388,6 +389,7 @@ async def assemble(
         limits=Limits(shares, log, expiry.track_expiry),
         delayed=delayed,
         schedules=Schedules(shares, pressure),
+        job_sets=JobSets(shares, pressure),
         results=results,
         lags=Lags(
             groups=groups, offsets=offsets, shares=shares, topics=topics, logs=log, status=status, renames=renames

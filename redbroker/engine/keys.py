@@ -85,6 +85,9 @@ Partition: rb:{TOPIC:PARTITION}:…
     schedules    hash     in partition 0: name -> a record that is appended again and again, see shares/schedules.py;
                           also the channel of changes
     schedule_times  zset  their names, scored by the next time
+    sets         hash     in partition 0: the job sets whose final jobs go there, see lua/lib/job_sets.lua
+    set_members  zset     their members that have not ended
+    set_times    zset     their ids, scored by the time when they are checked or deleted
     shares       hash     share group -> "<next> <records in flight>", see lua/lib/share_ranges.lua
     shares:<GROUP>:held  zset     "<first> <last> <attempts> <due> <owner>": ranges in flight, by the first offset
     shares:<GROUP>:due   zset     the same, by the time from which they can be acquired again
@@ -290,6 +293,9 @@ class PartitionKeys:
         "resending",
         "schedule_times",
         "schedules",
+        "set_members",
+        "set_times",
+        "sets",
         "shares",
         "stable",
         "state",
@@ -324,6 +330,9 @@ class PartitionKeys:
         self.unique = f"{stem}unique".encode()
         self.schedules = f"{stem}schedules".encode()
         self.schedule_times = f"{stem}schedule_times".encode()
+        self.sets = f"{stem}sets".encode()
+        self.set_members = f"{stem}set_members".encode()
+        self.set_times = f"{stem}set_times".encode()
 
     @staticmethod
     def states(prefix: str, topic: str) -> bytes:
@@ -348,7 +357,13 @@ class PartitionKeys:
     @property
     def queue(self) -> tuple[bytes, ...]:
         """The keys of share groups, and of records that are not in the log yet."""
-        return self.shares, self.delayed, self.delayed_batches, self.unique, self.schedules, self.schedule_times
+        delayed_keys = self.delayed, self.delayed_batches, self.unique
+        return self.shares, *delayed_keys, self.schedules, self.schedule_times, *self.job_sets
+
+    @property
+    def job_sets(self) -> tuple[bytes, bytes, bytes]:
+        """The keys of job sets."""
+        return self.sets, self.set_members, self.set_times
 
 
 class ShareKeys:

@@ -21,7 +21,8 @@ UNIQUE_UNTIL_HEADER = "job-unique-until"
 UNTIL_START = (UNIQUE_UNTIL_HEADER, b"start")
 """The header of a job with `unique_until="start"`."""
 EXPIRES_HEADER = "rb-expires"
-RESERVED_HEADERS = (ID_HEADER, RESULT_HEADER, UNIQUE_HEADER, EXPIRES_HEADER, UNIQUE_UNTIL_HEADER)
+SET_HEADER = "rb-job-set"
+RESERVED_HEADERS = (SET_HEADER, ID_HEADER, RESULT_HEADER, UNIQUE_HEADER, EXPIRES_HEADER, UNIQUE_UNTIL_HEADER)
 GENERATED_ID = re.compile(f"[0-9a-f]{{{ID_CHARACTERS}}}")
 """The form of the ids that the SDK generates."""
 NO_OFFSET = -1

@@ -24,6 +24,7 @@ from redbroker.jobs.changes import STORE_TIMEOUT_S, QueueChanges
 from redbroker.jobs.option_rules import check_skip_if_busy
 from redbroker.jobs.origin import Origin, encode_no_result
 from redbroker.jobs.records import NO_OFFSET, list_priority_topics, parse_function_name, wants_result
+from redbroker.jobs.redis_sets import RedisSets
 from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.scheduled_jobs import mark_skip_if_busy, send_scheduled_job
 from redbroker.jobs.store import KEEP_LOCK, split_waiting_jobs
@@ -48,7 +49,7 @@ UNUSABLE_RETRY_MS = 600_000
 """After this time, a schedule that this version cannot read is due again."""
 
 
-class RedisStore:
+class RedisStore(RedisSets):
     """The store of one queue in Redis. `Calls` and `QueueStore` describe its methods in full.
 
     timeout_s   for so long, a failed call to Redis is repeated within a change that has several steps

@@ -15,6 +15,7 @@ from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.shares.activity import Part
 from redbroker.engine.shares.delayed import APPENDED, ID_CHARACTERS, UNIQUE_KEY_BYTES_MAX, NewRecord
 from redbroker.engine.shares.deliveries import JobDelivery
+from redbroker.engine.shares.job_sets import DISCARD, MemberOutcome, MemberStatus, Selection, SetMember, StoredSet
 from redbroker.engine.shares.results import MayRun, StoredJob
 from redbroker.engine.shares.shares import ACKNOWLEDGEMENTS_PER_CALL_MAX, Acknowledgement, AcquiredRange, ShareLimits
 
@@ -55,20 +56,44 @@ Word = Annotated[str, Field(max_length=200, pattern=r"^[^\x00-\x20]*$")]
 LimitNumber = Annotated[int, Field(ge=0, le=LIMIT_MAX)]
 HeldLimit = tuple[Word, LimitNumber, Annotated[int, Field(ge=0, le=SPAN_MS_MAX)], LimitNumber, Count]
 """The name of a function, the fields of its `Limit`, and how many jobs the member runs under it."""
+TopicName = Annotated[str, Field(pattern=r"^[a-zA-Z0-9._-]{1,249}$")]
+NewMember = tuple[Id, TopicName, TopicName, Ms, Ms, Annotated[int, Field(ge=0)]]
+"""The fields of a `SetMember` from `token` to `delay_ms`, and the size of its batch."""
 Wait = Callable[[], Coroutine[Any, Any, object]]
 Partitions = Sequence[tuple[Topic, int]]
 
 
 def split_waiting_jobs(jobs: Sequence[WaitingJob], data: bytes) -> list[NewRecord]:
     """Return the jobs of `Calls.add_many`, each with its batch. Raises ValueError if their sizes do not add up."""
-    records = []
-    start = 0
-    for id, due_ms, delay_ms, unique, size in jobs:
-        records.append(NewRecord(id, due_ms, delay_ms, unique, data[start : start + size]))
-        start += size
-    if start != len(data):
+    batches = _split_batches([job[-1] for job in jobs], data)
+    return [NewRecord(*job[:-1], batch) for job, batch in zip(jobs, batches, strict=True)]
+
+
+def split_members(members: Sequence[NewMember], data: bytes) -> list[SetMember]:
+    """Return the members of `Calls.add_members`, each with its batch. Raises ValueError if the sizes do not add up."""
+    batches = _split_batches([member[-1] for member in members], data)
+    return [SetMember(*member[:-1], batch) for member, batch in zip(members, batches, strict=True)]
+
+
+def join_members(members: Sequence[SetMember]) -> tuple[list[NewMember], bytes]:
+    """Return the arguments `members` and `data` of `Calls.add_members`."""
+    rows = [
+        (member.token, member.queue, member.topic, member.due_ms, member.delay_ms, len(member.batch))
+        for member in members
+    ]
+    return rows, b"".join(member.batch for member in members)
+
+
+def _split_batches(sizes: Sequence[int], data: bytes) -> list[bytes]:
+    """Split `data` into batches of these sizes. Raises ValueError if they do not add up."""
+    if sum(sizes) != len(data):
         raise ValueError("The sizes of the jobs do not add up to that of the data.")
-    return records
+    batches = []
+    start = 0
+    for size in sizes:
+        batches.append(data[start : start + size])
+        start += size
+    return batches
 
 
 class ResultDroppedError(Exception):
@@ -300,6 +325,67 @@ class Calls(Protocol):
 
         `texts` has the reports by name, such as a member id. An empty one deletes the report with its name.
         """
+
+    # --- job sets: `topic` is that of the final job, and `id` is the id of both that job and the set ---------------
+
+    async def open_set(
+        self, topic: Topic, id: Id, data: bytes, *, final: Word, creator: Digest, unique: Digest, keep_ms: Ms
+    ) -> str:
+        """Store an open set, whose final job is the batch `data` and calls the function `final`. Return `id`.
+
+        If a closed set has the same `creator`, or a running one the same `unique`, return its id instead.
+        """
+
+    async def add_members(
+        self,
+        topic: Topic,
+        id: Id,
+        members: Annotated[list[NewMember], Field(min_length=1, max_length=JOBS_PER_CALL_MAX)],
+        data: bytes,
+    ) -> list[int]:
+        """Add the members whose tokens are new. Return for each member its number, `ALREADY_SENT` or `TOO_LATE`.
+
+        `data` has their batches, one after another. This does not send them to their queues.
+        """
+
+    async def close_set(self, topic: Topic, id: Id, total: Annotated[int, Field(ge=DISCARD, le=LIMIT_MAX)]) -> str:
+        """Close a set to which the caller has added `total` members. Return `id`, or that of a set which came first."""
+
+    async def read_unsent(self, topic: Topic, id: Id) -> list[SetMember]:
+        """Return the first members of a running set that are not known to be in their queues."""
+
+    async def mark_sent(
+        self, topic: Topic, id: Id, numbers: Annotated[list[LimitNumber], Field(max_length=JOBS_PER_CALL_MAX)]
+    ) -> None:
+        """Note that the members with these numbers are in their queues."""
+
+    async def read_set(self, topic: Topic, id: Id) -> StoredSet | None:
+        """Return the state of a set, or None if there is no such set."""
+
+    async def read_members(
+        self,
+        topic: Topic,
+        id: Id,
+        selection: Selection,
+        after: LimitNumber,
+        count: Annotated[int, Field(ge=1, le=JOBS_PER_CALL_MAX)],
+    ) -> list[SetMember]:
+        """Return up to `count` members whose numbers follow `after`, in order. If they are large, return fewer."""
+
+    async def cancel_set(self, topic: Topic, id: Id) -> bool:
+        """Mark a set as cancelled, or discard an open one. Return False if it is unknown, or has ended by itself."""
+
+    async def find_member(self, topic: Topic, id: Id, token: Digest) -> MemberStatus:
+        """Return whether a member should still run."""
+
+    async def end_member(self, topic: Topic, id: Id, token: Digest, outcome: MemberOutcome, data: bytes) -> None:
+        """Store the first outcome of a member, with its result `data`. If it was the last one, send the final job.
+
+        An empty `token` says how the final job has ended.
+        """
+
+    async def take_due_sets(self, topic: Topic) -> tuple[list[StoredSet], int | None]:
+        """Delete some old sets. Return some sets that the caller should check, and the ms until more are due."""
 
 
 class Share(Protocol):

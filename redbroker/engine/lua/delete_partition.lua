@@ -7,7 +7,7 @@
 -- `held` selects how the key expires, see lib/expire.lua.
 --
 -- KEYS     log state epochs producers times tail janitor compacted compacted_times transactions open aborted
--- KEYS     objects waste shares delayed delayed_batches unique schedules schedule_times resending
+-- KEYS     objects waste shares delayed delayed_batches unique schedules schedule_times sets set_members set_times resending
 -- ARGV     topic_id created_ms:int marker_ms:int held:int
 -- RETURNS  deleted
 -- USES     share_keys announce expire
@@ -18,7 +18,7 @@ if created and tonumber(created) > created_ms then return 0 end
 local undeclared = undeclared_shares(shares)
 if undeclared then return undeclared end
 redis.call('UNLINK', log, state, epochs, times, janitor, compacted, compacted_times, transactions, open, aborted,
-  objects, waste, delayed, delayed_batches, unique, schedules, schedule_times, resending)
+  objects, waste, delayed, delayed_batches, unique, schedules, schedule_times, sets, set_members, set_times, resending)
 drop_shares(shares)
 redis.call('HSET', state, 'created', string.format('%.0f', created_ms + 1), 'epoch', epoch or 1)
 expire(state, marker_ms, held)

@@ -11,7 +11,7 @@
 -- If a log exists without its state, Redis has evicted or deleted the state. The records are kept.
 --
 -- KEYS     log state epochs producers times janitor compacted compacted_times transactions open aborted
--- KEYS     objects waste shares delayed delayed_batches unique schedules schedule_times
+-- KEYS     objects waste shares delayed delayed_batches unique schedules schedule_times sets set_members set_times
 -- ARGV     topic_id created_ms:int again:int
 -- RETURNS  created
 -- ERRORS   UNKNOWN_TOPIC_ID CORRUPT_MESSAGE
@@ -37,7 +37,7 @@ if #KEYS > 100 or redis.call('EXISTS', unpack(KEYS)) > 0 then -- `unpack` has a 
   if undeclared then return undeclared end
   if redis.call('HLEN', producers) <= PRODUCERS_MAX then old_producers = redis.call('HKEYS', producers) end
   redis.call('UNLINK', log, state, epochs, producers, times, janitor, compacted, compacted_times, transactions, open,
-    aborted, objects, waste, delayed, delayed_batches, unique, schedules, schedule_times)
+    aborted, objects, waste, delayed, delayed_batches, unique, schedules, schedule_times, sets, set_members, set_times)
   drop_shares(shares)
 end
 empty_log(state, epochs, topic_id, string.format('%.0f', created_ms), replication_id(replication_info()), epoch)

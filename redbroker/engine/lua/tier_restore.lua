@@ -23,7 +23,7 @@
 -- in Redis keep their own.
 --
 -- KEYS     log state epochs producers times janitor compacted compacted_times transactions open aborted
--- KEYS     objects waste shares delayed delayed_batches unique schedules schedule_times
+-- KEYS     objects waste shares delayed delayed_batches unique schedules schedule_times sets set_members set_times
 -- ARGV     topic_id created_ms:int added:int log_start:int log_end:int first_written written batches largest time
 -- ARGV     time_at epoch_starts older_end:int older_epoch deleted:int progress
 -- REST     name
@@ -65,7 +65,7 @@ if log_end < 0 then return 'done' end
 
 -- 3. In the last call, restore the share groups, the leader epochs and the state.
 if id and id ~= topic_id then
-  redis.call('UNLINK', delayed, delayed_batches, unique, schedules, schedule_times)
+  redis.call('UNLINK', delayed, delayed_batches, unique, schedules, schedule_times, sets, set_members, set_times)
   drop_shares(shares)
 end
 for group, offset in pairs(cjson.decode(progress)) do

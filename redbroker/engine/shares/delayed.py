@@ -97,7 +97,7 @@ def make_lookup_key(id: str) -> str:
 
 
 @lru_cache(maxsize=CACHED_PARTITIONS_MAX)
-def _build_partition_keys(prefix: str, topic: str, partition: int) -> PartitionKeys:
+def build_partition_keys(prefix: str, topic: str, partition: int) -> PartitionKeys:
     """Return the keys of a partition. They are cached, because each delayed or unique job needs them."""
     return PartitionKeys(prefix, TopicPartition(topic, partition))
 
@@ -276,7 +276,7 @@ class Delayed:
 
         Only in that case, or with `durable`, does it wait for replicas, as `Results.begin` does.
         """
-        key = _build_partition_keys(self._prefix, topic.name, partition).unique
+        key = build_partition_keys(self._prefix, topic.name, partition).unique
         unique_argument = "" if unique is None else f"={unique}"
         args = id, offset, unique_argument
         if durable:
@@ -349,4 +349,4 @@ class Delayed:
         return seconds * 1000 + microseconds // 1000
 
     def _partition_keys(self, topic: Topic, partition: int) -> PartitionKeys:
-        return _build_partition_keys(self._prefix, topic.name, partition)
+        return build_partition_keys(self._prefix, topic.name, partition)

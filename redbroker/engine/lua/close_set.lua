@@ -1,0 +1,40 @@
+-- close_set: lets the members of an open job set run, and returns its `id`.
+--
+-- If another set with the same creator or unique key was closed first, this one is discarded, and the id of that set is
+-- returned. `total` is how many members the caller has added. With a `total` of -1, an open set is discarded.
+--
+-- KEYS     state sets set_members set_times schedules
+-- ARGV     id total:int
+-- RETURNS  id
+-- ERRORS   INVALID_RECORD_STATE
+-- USES     clock job_sets write_for_wait
+
+local DISCARD = -1
+local REPEATED_MS = 120000 -- for so long, a repeated call finds a discarded duplicate
+
+write_for_wait(sets)
+local set = load_set(sets, id)
+if total == DISCARD then
+  if set and set.state == 'open' then discard_set(sets, set_times, id, set) end
+  return id
+end
+if not set then return reject_missing_set() end
+if set.state == 'deleted' then return set.replaced_by or reject_missing_set() end
+if set.state ~= 'open' then return id end
+if set.total ~= total then return reject_missing_set() end -- a restart or failover has lost members
+local now = clock()
+local other_id = find_same_set(sets, set.creator, set.unique)
+if other_id then
+  set.replaced_by = other_id
+  discard_set(sets, set_times, id, set)
+  set_due(set_times, id, now + REPEATED_MS)
+  return other_id
+end
+for _, name in ipairs({set.creator, set.unique}) do
+  if name ~= '' then redis.call('HSET', sets, '@' .. name, id) end
+end
+set.state = 'running'
+set.changed_ms = now
+store_set(sets, id, set)
+set_due(set_times, id, now + CHECK_MS_MIN, schedules)
+return id

@@ -1,0 +1,82 @@
+-- job_sets: sets of jobs, each with a final job that is sent when all members have ended.
+--
+--   open ──► running ──► finished ──► deleted: its entries are removed in chunks
+--     └── discarded, or abandoned ────────┘
+--
+-- The members of a set are numbered from 1. Their sender names each with a token. The hash `sets` has:
+--
+--   <id>             "name=value …": see `StoredSet` in shares/job_sets.py
+--   <id>:final       the batch with the final job, until it is sent
+--   <id>#<token>     the number of a member
+--   <id>:<number>    "<token> …": the member's job, see `SetMember`
+--   <id>=<number>    "<outcome> <result>" of a member that has ended
+--   @<name>          the id of the closed set that has this creator or unique key
+--
+-- `set_members` has "<id><UNSENT or SENT><number, 10 digits>" for each member that has not ended, all with the score 0.
+-- `set_times` has the ids, scored by the time when a running set is checked next, or when another one is deleted.
+--
+-- USES     reject share_ranges
+local UNSENT, SENT = '0', '1'
+local OPEN_MS = 86400000 -- an open set is deleted after so long without a new member
+local CHECK_MS_MIN, CHECK_MS_MAX = 5000, 60000
+local SET_NUMBERS = {
+  'total', 'succeeded', 'failed', 'expired', 'cancelled', 'is_cancelled', 'keep_ms', 'opened_ms', 'changed_ms'}
+
+-- Returns the fields of a set, or nil if there is none.
+local function load_set(sets, id)
+  local row = redis.call('HGET', sets, id)
+  if not row then return nil end
+  local set = {}
+  for name, value in string.gmatch(row, '([%w_]+)=(%S*)') do set[name] = value end
+  for _, name in ipairs(SET_NUMBERS) do set[name] = tonumber(set[name] or 0) end
+  return set
+end
+
+-- Stores the fields of a set, including those that a later version has added.
+local function store_set(sets, id, set)
+  local words = {}
+  for name, value in pairs(set) do
+    words[#words + 1] = name .. '=' .. (type(value) == 'number' and string.format('%.0f', value) or value)
+  end
+  table.sort(words)
+  redis.call('HSET', sets, id, table.concat(words, ' '))
+end
+
+-- Returns whether the final job of a set is due.
+local function is_complete(set)
+  return set.state == 'running' and set.succeeded + set.failed + set.expired + set.cancelled == set.total
+end
+
+-- Returns the entry of a member in `set_members`.
+local function member_entry(id, phase, number)
+  return string.format('%s%s%010d', id, phase, tonumber(number))
+end
+
+-- Returns the id of the closed set with this creator, or of the running one with this unique key, or false.
+local function find_same_set(sets, creator, unique_key)
+  return redis.call('HGET', sets, '@' .. creator) or redis.call('HGET', sets, '@' .. unique_key)
+end
+
+-- Frees a name of the set `id`, unless another set has it.
+local function free_name(sets, id, name)
+  if redis.call('HGET', sets, '@' .. name) == id then redis.call('HDEL', sets, '@' .. name) end
+end
+
+-- Sets when a set is checked or deleted. With a `channel`, wakes the processes if it is now the first one.
+local function set_due(set_times, id, due_ms, channel)
+  redis.call('ZADD', set_times, string.format('%.0f', due_ms), id)
+  if channel and redis.call('ZRANGE', set_times, 0, 0)[1] == id then announce_free(channel) end
+end
+
+-- Marks a set as deleted. take_due_sets.lua removes its entries.
+local function discard_set(sets, set_times, id, set)
+  set.state = 'deleted'
+  store_set(sets, id, set)
+  free_name(sets, id, set.creator)
+  set_due(set_times, id, 0)
+end
+
+local function reject_missing_set()
+  return reject('INVALID_RECORD_STATE', 'the job set is gone: it was cancelled while it was open, it had no new job for '
+    .. 'a day, or Redis has lost its data; fix: create it again')
+end
