@@ -222,6 +222,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         drain_s: Duration | None = None,
         rate: str | None = None,
         max_running: int | None = None,
+        max_running_per_key: int | None = None,
     ) -> Queue[V]:
         """Declare a job queue, and return it. Its jobs are records of a topic with this name.
 
@@ -246,7 +247,9 @@ class RedBroker(StreamSources, EarlierAttributes):
                      Above 100 starts in a span, up to 1 % of them stays unused. A job that a process has locked uses
                      a start even if it then turns out to be cancelled
         max_running  how many jobs may run at once, in all processes together. Up to 200 functions of the queue can
-                     also have a `rate` or `max_running` of their own
+                     also have limits of their own
+        max_running_per_key  how many jobs with the same `key` may run at once, in all processes and functions
+                     together. Each job then needs a key
 
         The app creates the topics at the start. Raises ValueError if the name is already declared as a topic or a
         queue, `KafkaError` if it or `dlq` is no valid topic name, and ValueError or TypeError for other arguments.
@@ -272,7 +275,7 @@ class RedBroker(StreamSources, EarlierAttributes):
             retry=retry,
             dlq=dlq or None,
             value_type=value,
-            limit=parse_limit(rate, max_running),
+            limit=parse_limit(rate, max_running, max_running_per_key),
         )
         queue = Queue[V](self._sender, options, concurrency, drain_s)
         for topic in topics.values():

@@ -433,12 +433,14 @@ def render_queue(queue: QueueSnapshot) -> RenderableType:
         }
         for row in queue["functions"]
     ]
+    has_key_limits = any("max_running_per_key" in row for row in queue.get("limits", []))
     limits = [
         {
             "limit of": row["function"] or "the queue",
             "rate": row["rate"],
             "started": row["started"] if row["rate"] else None,
             "max running": row["max_running"],
+            **({"per key": row.get("max_running_per_key")} if has_key_limits else {}),
             "running": row["running"],
             # While the limit of the queue has room, its jobs wait for something else.
             "waiting": row["waiting"] if row["function"] or row["waits_for"] else 0,

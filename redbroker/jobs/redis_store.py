@@ -14,7 +14,7 @@ from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import value_or_raise
 from redbroker.engine.log.log import Read, gather_results
 from redbroker.engine.shares.delayed import NewRecord, RecordLocation, make_lookup_key, new_id
-from redbroker.engine.shares.parking import park_jobs, wake_parked
+from redbroker.engine.shares.parking import list_parked_keys, park_jobs, wake_parked
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.results import second_id
 from redbroker.engine.shares.schedules import Schedule
@@ -468,6 +468,35 @@ class RedisStore(RedisSets):
         if max(wanted, default=0) >= len(held_limits):
             raise ValueError("A job names a limit that the call does not have.")
         return await self._engine.limits.take_permits(self._queue, member, sequence, lease_ms, held_limits, wanted)
+
+    async def take_key_permits(
+        self,
+        member: str,
+        sequence: int,
+        lease_ms: int,
+        held_limits: Sequence[HeldLimit],
+        wanted: Sequence[int],
+        held_keys: Sequence[tuple[str, int, int]],
+        wanted_keys: Sequence[Sequence[int]],
+    ) -> tuple[list[bool], list[tuple[int, int]], list[int]]:
+        """Take permits for jobs with keys. Raises ValueError for an index without a limit or a key."""
+        limit_count = len(held_limits)
+        index_lists = []
+        for index, key_indexes in zip(wanted, wanted_keys, strict=True):
+            if index >= limit_count or max(key_indexes, default=-1) >= len(held_keys):
+                raise ValueError("A job names a limit that the call does not have.")
+            indexes = [index, *(limit_count + key_index for key_index in key_indexes)]
+            index_lists.append(",".join(map(str, indexes)))
+        key_limits = [(name, 0, 0, running_max, held_count) for name, running_max, held_count in held_keys]
+        limits = [*held_limits, *key_limits]
+        take_permits = self._engine.limits.take_permits
+        grants, rooms = await take_permits(self._queue, member, sequence, lease_ms, limits, index_lists)
+        return grants, rooms[:limit_count], [job_count for job_count, _ in rooms[limit_count:]]
+
+    async def parked_keys(self, topic: Topic, number: int, after: str) -> list[str]:
+        """Return the next names of keys under which jobs may be parked."""
+        share = self._engine.shares.of(topic, number, self._queue)
+        return await list_parked_keys(self._engine.storage, share, after)
 
     async def has_limits(self) -> bool:
         """Return whether a process has had limits for the queue so lately that jobs can be parked."""

@@ -16,6 +16,7 @@ from redbroker.engine.shares.activity import Part
 from redbroker.engine.shares.delayed import APPENDED, ID_CHARACTERS, UNIQUE_KEY_BYTES_MAX, NewRecord
 from redbroker.engine.shares.deliveries import JobDelivery
 from redbroker.engine.shares.job_sets import DISCARD, MemberOutcome, MemberStatus, Selection, SetMember, StoredSet
+from redbroker.engine.shares.key_names import KEY_NAME_PATTERN
 from redbroker.engine.shares.results import MayRun, StoredJob
 from redbroker.engine.shares.shares import ACKNOWLEDGEMENTS_PER_CALL_MAX, Acknowledgement, AcquiredRange, ShareLimits
 
@@ -33,6 +34,9 @@ SPAN_MS_MAX = 31 * 86_400_000
 LIMITED_FUNCTIONS_MAX = 200
 PERMITS_PER_CALL_MAX = 1_000
 PARKED_PER_CALL_MAX = 500
+HELD_KEYS_MAX = 2_000
+CHECKED_KEYS_MAX = 1_000
+"""How many keys a member can hold or want in one call, and for how many others it can ask whether they have room."""
 JOBS_PER_CALL_MAX = 100
 """The most jobs in a call of `Calls.add_many` or `Calls.register_many`."""
 KEEP_LOCK = -1
@@ -54,6 +58,9 @@ FirstState = tuple[int, Id, Offset, BoundedString, BoundedString, Ms, Ms, Ms, Di
 Word = Annotated[str, Field(max_length=200, pattern=r"^[^\x00-\x20]*$")]
 """The name of a function or a member. Scripts separate such names with spaces."""
 LimitNumber = Annotated[int, Field(ge=0, le=LIMIT_MAX)]
+HeldKey = tuple[Annotated[str, Field(pattern=KEY_NAME_PATTERN)], LimitNumber, Count]
+"""The name of a key, how many of its jobs may run, and how many the member runs."""
+KeyIndexes = Annotated[list[Count], Field(max_length=2)]
 HeldLimit = tuple[Word, LimitNumber, Annotated[int, Field(ge=0, le=SPAN_MS_MAX)], LimitNumber, Count]
 """The name of a function, the fields of its `Limit`, and how many jobs the member runs under it."""
 TopicName = Annotated[str, Field(pattern=r"^[a-zA-Z0-9._-]{1,249}$")]
@@ -298,6 +305,24 @@ class Calls(Protocol):
         Returns whether each job may start. Also returns for each limit how many more jobs could start, and the ms until
         its rate allows the next one.
         """
+
+    async def take_key_permits(
+        self,
+        member: Annotated[Word, Field(min_length=1)],
+        sequence: Annotated[int, Field(ge=0, le=2**53)],
+        lease_ms: Ms,
+        held_limits: Annotated[list[HeldLimit], Field(min_length=1, max_length=LIMITED_FUNCTIONS_MAX + 1)],
+        wanted: Annotated[list[Count], Field(max_length=PERMITS_PER_CALL_MAX)],
+        held_keys: Annotated[list[HeldKey], Field(max_length=HELD_KEYS_MAX + CHECKED_KEYS_MAX, fail_fast=True)],
+        wanted_keys: Annotated[list[KeyIndexes], Field(max_length=PERMITS_PER_CALL_MAX, fail_fast=True)],
+    ) -> tuple[list[bool], list[tuple[int, int]], list[int]]:
+        """Do what `take_permits` does, for jobs that also need room under their keys. Workers of 0.9.0 lack this call.
+
+        `wanted_keys` has indexes of `held_keys` for each job. The third result is the room of each of `held_keys`.
+        """
+
+    async def parked_keys(self, topic: Topic, number: int, after: Word) -> list[str]:
+        """Return the next names of keys under which jobs may be parked. `park` and `wake` take them as functions."""
 
     async def has_limits(self) -> bool:
         """Return whether a process has had limits for the queue so lately that jobs can be parked."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, Literal, TypedDict
+from typing import TYPE_CHECKING, Literal, NotRequired, TypedDict
 
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.shares.limits import Limit, LimitState
 
-Argument = Literal["rate", "max_running"]
+Argument = Literal["rate", "max_running", "max_running_per_key"]
 LIMITS_MAX = 1_000
 """More than one process can have. Processes with different functions must not make a report arbitrarily long."""
 
@@ -27,6 +27,7 @@ class LimitRow(TypedDict):
     started: int
     """The attempts that have started within the span of the rate; 0 without a rate."""
     max_running: int | None
+    max_running_per_key: NotRequired[int]
     running: int
     waiting: int
     waits_for: Argument | None
@@ -55,8 +56,9 @@ async def load_limits(engine: Engine, queue: str) -> list[LimitRow]:
     for function, limit in common_limits.items():
         agreeing_count = sum(limits.get(function) == limit for limits in member_limits)
         differing_counts[function or None] = len(member_ids) - agreeing_count
-    return [
-        {
+    rows = []
+    for state in states:
+        row: LimitRow = {
             "function": state.function,
             "rate": state.rate,
             "started": state.started,
@@ -66,8 +68,10 @@ async def load_limits(engine: Engine, queue: str) -> list[LimitRow]:
             "waits_for": _find_awaited_argument(state),
             "differing_processes": differing_counts[state.function],
         }
-        for state in states
-    ]
+        if state.max_running_per_key is not None:
+            row["max_running_per_key"] = state.max_running_per_key
+        rows.append(row)
+    return rows
 
 
 def _choose_common_limits(member_limits: Iterable[Mapping[str, Limit]]) -> dict[str, Limit]:
@@ -94,6 +98,8 @@ def count_running(locked_count: int, limits: list[LimitRow]) -> int:
 
 
 def _find_awaited_argument(state: LimitState) -> Argument | None:
+    if state.waits_for_keys:
+        return "max_running_per_key"
     if not state.is_waited_for:
         return None
     if state.max_running is not None and state.running >= state.max_running:

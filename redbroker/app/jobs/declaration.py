@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 from redbroker.app.jobs.checked_options import warn_of_timetable
 from redbroker.app.jobs.function import FunctionQueue, JobFunction
 from redbroker.app.jobs.job import Job, parse_result_keep_ms
+from redbroker.app.jobs.job_keys import KeyTemplate
 from redbroker.app.jobs.limits import parse_limit
 from redbroker.app.jobs.signature import Signature
 from redbroker.app.jobs.worker import Target
@@ -124,6 +125,8 @@ class FunctionDeclaration:
         supplied: Collection[str] = (),
         rate: str | None = None,
         max_running: int | None = None,
+        max_running_per_key: int | None = None,
+        key: str | None = None,
     ) -> Decorator: ...
     def __call__(
         self,
@@ -143,6 +146,8 @@ class FunctionDeclaration:
         supplied: Collection[str] = (),
         rate: str | None = None,
         max_running: int | None = None,
+        max_running_per_key: int | None = None,
+        key: str | None = None,
     ) -> Any:
         """Declare a function whose calls can be sent as jobs of this queue, and return it as a `JobFunction`.
 
@@ -169,6 +174,10 @@ class FunctionDeclaration:
         rate         how many of its attempts may start within any span of this length, in all processes together, such
                      as "5/s" or "10/5m". The limits of the queue apply, too
         max_running  how many of its jobs may run at once, in all processes together
+        max_running_per_key  how many of its jobs with the same key may run at once, in all processes together. Each
+                     job then needs a key
+        key          the default key of its jobs, with arguments in braces as for `str.format`: "document-{document_id}"
+                     or "{order.customer}". `options(key=…)` replaces it, and is not formatted
 
         Raises TypeError if the function cannot be called with arguments from JSON. Raises ValueError if an option is
         wrong, if the name is taken, or if the queue has `value=` or a worker. Raises RuntimeError if the app is
@@ -178,7 +187,7 @@ class FunctionDeclaration:
         queue.options.get_priority_topic(priority)  # raises if the queue does not have this priority
         if skip_if_busy:
             check_skip_if_busy(every)
-        limit = parse_limit(rate, max_running)
+        limit = parse_limit(rate, max_running, max_running_per_key)
         options: dict[str, Any] = {} if priority == "normal" else {"priority": priority}
         if result:
             parse_result_keep_ms(result)  # raises if it is a wrong duration
@@ -214,6 +223,7 @@ class FunctionDeclaration:
                 own_process=own_process,
                 has_result=bool(result),
                 limit=limit,
+                key=None if key is None else KeyTemplate(key, signature),
             )
             self._add_function(function_name, target)
             if every is not None:

@@ -7,6 +7,8 @@
 
 One task makes all calls for permits, one at a time. Each says how many jobs run here, asks for all jobs that want to
 start, and returns how much room is left. A process that sees room wakes parked jobs.
+
+With `max_running_per_key`, the same calls also ask for the keys of the jobs: see `key_limits.py`.
 """
 
 from __future__ import annotations
@@ -17,9 +19,11 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.calls.permit import Permit, compute_fresh_s
+from redbroker.app.jobs.key_limits import KeyLimits
 from redbroker.app.jobs.locks import RENEWALS_PER_LOCK
 from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
 from redbroker.app.jobs.parked_jobs import PROBE_S, ParkedJobs
@@ -34,6 +38,7 @@ from redbroker.jobs.store import PERMITS_PER_CALL_MAX
 if TYPE_CHECKING:
     from collections import deque
 
+    from redbroker.app.jobs.job_keys import KeyTemplate
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.membership import ShareMembership
     from redbroker.app.jobs.options import QueueOptions
@@ -61,12 +66,14 @@ class Request(NamedTuple):
     job: LockedJob
     name: str
     permit: asyncio.Future[Permit | None]
+    key_names: tuple[str, ...]
 
 
 class Limiter:
     """The limits of one queue in this process.
 
     limits          by function. The first is that of `WHOLE_QUEUE`, which may be `NO_LIMIT`
+    key_templates   by function, for those that declare their key
     waiting         the jobs that this process has locked, and that wait for a slot
     find_function   returns the name of a job's function, or None if this process does not have it
     on_room         is called when a reply says that the limit of the queue has room
@@ -80,6 +87,7 @@ class Limiter:
         *,
         membership: ShareMembership,
         limits: Mapping[str, Limit],
+        key_templates: Mapping[str, KeyTemplate],
         concurrency: int,
         waiting: deque[LockedJob],
         find_function: Callable[[ConsumerRecord], str | None],
@@ -99,6 +107,10 @@ class Limiter:
         self._functions = [name for name in limits if name != WHOLE_QUEUE]
         self._limits_queue = any(limits[WHOLE_QUEUE])
         self._parked = ParkedJobs(queue, store, membership, self._functions)
+        self._keys = None
+        if any(limit.per_key_max for limit in limits.values()):
+            parked = ParkedJobs(queue, store, membership, functions=())
+            self._keys = KeyLimits(parked, clock, limits=limits, templates=key_templates, find_function=find_function)
         self._rooms = dict.fromkeys(limits, Room())
         self._held_counts = Counter[str]()  # the permits of this process, by limit
         self._requests = list[Request]()
@@ -135,6 +147,15 @@ class Limiter:
 
         Call it for jobs that were just locked, before they wait for a slot.
         """
+        if self._keys is None:
+            return await self._line_up_by_function(jobs)
+        parked_count = await self._keys.line_up(jobs)
+        parked_count += await self._line_up_by_function([job for job in jobs if job.is_locked])
+        if self._keys.needs_call:
+            self._wakeup.wake()
+        return parked_count
+
+    async def _line_up_by_function(self, jobs: Sequence[LockedJob]) -> int:
         parked_count = 0
         if not self._parked.functions:
             return parked_count
@@ -149,7 +170,7 @@ class Limiter:
             except KafkaError:
                 continue  # only the order suffers: each job still needs a permit
             if younger_jobs:
-                await self._parked.park(name, younger_jobs)
+                await self._park(name, younger_jobs)
                 parked_count += len(younger_jobs)
         if any(self._rooms[name].jobs for name in self._parked.functions):
             self._wakeup.wake()  # the read has taken the jobs that were woken, so the next ones can follow
@@ -172,13 +193,16 @@ class Limiter:
     def has_room_for(self, job: LockedJob) -> bool:
         """Return whether the limits would let a job start, as far as this process knows."""
         name = self._find_limit_name(job)
-        return name is None or self._has_room(name)
+        return name is None or self._has_room(job, name)
 
     def count_refused_renewals(self) -> int:
         """Return how many locked jobs wait for a permit while their limits have no room."""
-        return sum(not request.permit.done() and not self._has_room(request.name) for request in self._renewals)
+        open_requests = (request for request in self._renewals if not request.permit.done())
+        return sum(not self._has_room(request.job, request.name) for request in open_requests)
 
-    def _has_room(self, name: str) -> bool:
+    def _has_room(self, job: LockedJob, name: str) -> bool:
+        if self._keys is not None and not self._keys.has_room_for(job):
+            return False
         return self.has_queue_room and self._rooms[name].jobs > 0
 
     async def _take_again(self, job: LockedJob, name: str) -> Permit:
@@ -194,7 +218,8 @@ class Limiter:
 
     async def _ask(self, job: LockedJob, name: str, requests: list[Request]) -> Permit | None:
         """Add a request for a permit to `requests`, and wait for the answer."""
-        request = Request(job, name, asyncio.get_running_loop().create_future())
+        key_names = () if self._keys is None else self._keys.list_names(job)
+        request = Request(job, name, asyncio.get_running_loop().create_future(), key_names)
         requests.append(request)
         self._wakeup.wake()
         try:
@@ -213,9 +238,11 @@ class Limiter:
             return function
         return WHOLE_QUEUE if self._limits_queue else None
 
-    def _give_back(self, name: str) -> None:
+    def _give_back(self, name: str, key_names: Sequence[str]) -> None:
         """Note that a job has ended. The next call reports it."""
         self._held_counts.subtract({name, WHOLE_QUEUE})
+        if self._keys is not None:
+            self._keys.give_back(key_names)
         if name != WHOLE_QUEUE and not self._rooms[name].jobs:
             self._parked.functions.add(name)  # another process may have parked jobs meanwhile
         self._wakeup.wake()
@@ -235,12 +262,20 @@ class Limiter:
         """
         async with self._exchange_lock:
             self._renewals = [request for request in self._renewals if not request.permit.done()]
-            renewals = self._renewals[:PERMITS_PER_CALL_MAX]
-            requests = self._requests[: PERMITS_PER_CALL_MAX - len(renewals)]
+            keys = self._keys
+            requests_max = PERMITS_PER_CALL_MAX
+            checked_names = []
+            if keys is not None:
+                requests_max = min(requests_max, keys.count_askable())
+                checked_names = keys.pop_unchecked()
+            renewals = self._renewals[:requests_max]
+            requests = self._requests[: requests_max - len(renewals)]
             try:
-                refused = await self._request_permits([*renewals, *requests])
+                refused = await self._request_permits([*renewals, *requests], checked_names)
                 renewed_jobs = {request.job for request in renewals}
                 await self._put_back([request for request in refused if request.job not in renewed_jobs])
+                if keys is not None:
+                    await self._wake_keys(keys, checked_names)
                 await self._wake_parked()
             except KafkaError as error:
                 if error.code in PERMISSION_DENIED_CODES:
@@ -256,19 +291,15 @@ class Limiter:
                         request.job.finish("return")  # this does nothing if it is parked
                         request.permit.set_result(None)
                 self._requests = [request for request in self._requests if not request.permit.done()]
-            if self._requests and len(renewals) < PERMITS_PER_CALL_MAX:
+            if self._requests and len(renewals) < requests_max:
                 self._wakeup.wake()
 
-    async def _request_permits(self, requests: Sequence[Request]) -> list[Request]:
+    async def _request_permits(self, requests: Sequence[Request], checked_names: Sequence[str]) -> list[Request]:
         """Make one call, give their permits to the requests that get one, and return the others."""
-        self._call_count += 1
-        limits = [(name, *limit, self._held_counts[name]) for name, limit in self._limits.items()]
-        wanted = [self._indexes[request.name] for request in requests]
-        call = partial(self._store.take_permits, self._member_id, self._call_count, self._queue.lock_ms, limits, wanted)
         # Both times count from the request: this process may stall, and the clock of a test may jump, before the reply.
         sent_s = self._clock.now_s()
         sent_ms = self._clock.now_ms()
-        grants, rooms = await call_with_retries(call)
+        grants, rooms = await self._call_store(requests, checked_names)
         for name, (job_count, wait_ms) in zip(self._limits, rooms, strict=True):
             self._rooms[name] = Room(job_count, sent_ms + wait_ms if wait_ms else None)
         self.is_at_limit = any(room.jobs == 0 for room in self._rooms.values())
@@ -280,8 +311,10 @@ class Limiter:
                 refused.append(request)
                 continue
             self._held_counts.update({request.name, WHOLE_QUEUE})
+            if self._keys is not None:
+                self._keys.hold(request.key_names)
             permit = Permit(
-                partial(self._give_back, request.name),
+                partial(self._give_back, request.name, request.key_names),
                 self._clock,
                 requested_s=sent_s,
                 lease_s=self._queue.lock_ms / 1000,
@@ -295,8 +328,29 @@ class Limiter:
         self._requests = [request for request in self._requests if not request.permit.done()]
         return refused
 
+    async def _call_store(
+        self, requests: Sequence[Request], checked_names: Sequence[str]
+    ) -> tuple[list[bool], list[tuple[int, int]]]:
+        """Ask for permits, and return what `Calls.take_permits` does. Note the room of the keys, if there are any."""
+        self._call_count += 1
+        limits = [(name, *limit.totals, self._held_counts[name]) for name, limit in self._limits.items()]
+        wanted = [self._indexes[request.name] for request in requests]
+        arguments = self._member_id, self._call_count, self._queue.lock_ms, limits, wanted
+        if self._keys is None:
+            return await call_with_retries(partial(self._store.take_permits, *arguments))
+        held_keys = self._keys.list_held(chain(checked_names, *(request.key_names for request in requests)))
+        key_indexes = {name: index for index, (name, _, _) in enumerate(held_keys)}
+        wanted_keys = [[key_indexes[name] for name in request.key_names] for request in requests]
+        call = partial(self._store.take_key_permits, *arguments, held_keys, wanted_keys)
+        grants, rooms, key_rooms = await call_with_retries(call)
+        self._keys.rooms = dict(zip(key_indexes, key_rooms, strict=True))
+        return grants, rooms
+
     async def _put_back(self, refused: Sequence[Request]) -> None:
         """Park or return the jobs that have got no permit, and those that wait here for the same limits."""
+        if self._keys is not None:  # first, so that the backlog of one key does not stand before the other keys
+            await self._keys.park_refused([request.job for request in refused], self._waiting)
+            refused = [request for request in refused if request.job.is_locked]
         is_queue_full = not self.has_queue_room
         full_functions = {request.name for request in refused if not self._rooms[request.name].jobs} - {WHOLE_QUEUE}
         if not is_queue_full and not full_functions:
@@ -315,7 +369,22 @@ class Limiter:
             else:
                 self._waiting.append(job)
         for function in full_functions:
-            await self._parked.park(function, jobs_by_function[function])
+            await self._park(function, jobs_by_function[function])
+
+    async def _park(self, function: str, jobs: Sequence[LockedJob]) -> None:
+        """Let jobs wait for the limit of their function."""
+        await self._parked.park(function, jobs)
+        if self._keys is not None:
+            self._keys.pass_on(jobs)
+
+    async def _wake_keys(self, keys: KeyLimits, checked_names: Sequence[str]) -> None:
+        """Wake parked jobs of the keys that the last call has checked, and see to it that the next ones are checked."""
+        asking_jobs = (request.job for request in self._requests if request.job.is_locked)
+        await keys.wake(checked_names, chain(self._waiting, asking_jobs), jobs_max=self._concurrency)
+        await keys.sweep_if_due()
+        self.is_at_limit = self.is_at_limit or keys.has_parked
+        if keys.needs_call:
+            self._wakeup.wake()
 
     async def _wake_parked(self) -> None:
         """Wake as many parked jobs as the limits have room for, and as this process could run."""
@@ -359,4 +428,6 @@ class Limiter:
             sleep_s = min(sleep_s, self._queue.lock_ms / 1000 / RENEWALS_PER_LOCK)
         if (room_ms := self.next_room_ms) is not None:
             sleep_s = min(sleep_s, max(1, room_ms - self._clock.now_ms()) / 1000)
+        if self._keys is not None:
+            sleep_s = min(sleep_s, max(POLL_S, self._keys.next_sweep_s - self._clock.now_s()))
         await self._clock.sleep_at_least(sleep_s)

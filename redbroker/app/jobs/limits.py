@@ -1,4 +1,4 @@
-"""The arguments `rate` and `max_running` of a queue or a function."""
+"""The arguments `rate`, `max_running` and `max_running_per_key` of a queue or a function."""
 
 from __future__ import annotations
 
@@ -14,17 +14,24 @@ RATE = re.compile(r"\s*([0-9][0-9_]{0,19})\s*/\s*(.+?)\s*")
 DECIMAL_RATE = re.compile(r"\s*([0-9]{0,9}\.[0-9]{1,9})\s*/\s*([smhd])\s*")
 
 
-def parse_limit(rate: str | None, max_running: int | None) -> Limit:
-    """Return the limit that the two arguments declare. Raises TypeError or ValueError if one of them is wrong."""
+def parse_limit(rate: str | None, max_running: int | None, max_running_per_key: int | None = None) -> Limit:
+    """Return the limit that the arguments declare. Raises TypeError or ValueError if one of them is wrong."""
     starts_max, span_ms = (0, 0) if rate is None else parse_rate(rate)
-    if max_running is None:
-        return Limit(starts_max, span_ms)
-    if isinstance(max_running, bool):
-        raise TypeError(f"max_running = {max_running!r} is wrong: it is a whole number, as in max_running=5.")
-    running_max = check_whole_number("max_running", max_running)
-    if not 1 <= running_max <= LIMIT_MAX:
-        raise ValueError(f"max_running = {max_running!r} is wrong: 1 to {LIMIT_MAX:,}, or None for no limit.")
-    return Limit(starts_max, span_ms, running_max)
+    running_max = _parse_job_count("max_running", max_running)
+    per_key_max = _parse_job_count("max_running_per_key", max_running_per_key)
+    return Limit(starts_max, span_ms, running_max, per_key_max)
+
+
+def _parse_job_count(argument: str, value: int | None) -> int:
+    """Return how many jobs an argument lets run at once, or 0 for no limit."""
+    if value is None:
+        return 0
+    if isinstance(value, bool):
+        raise TypeError(f"{argument} = {value!r} is wrong: it is a whole number, as in {argument}=5.")
+    job_count = check_whole_number(argument, value)
+    if not 1 <= job_count <= LIMIT_MAX:
+        raise ValueError(f"{argument} = {value!r} is wrong: 1 to {LIMIT_MAX:,}, or None for no limit.")
+    return job_count
 
 
 def parse_rate(rate: str) -> tuple[int, int]:

@@ -1,4 +1,4 @@
-"""Parks the jobs of functions whose limit has no room, and wakes them again, the oldest first.
+"""Parks the jobs of functions and keys whose limit has no room, and wakes them again, the oldest first.
 
 A parked job is in Redis, and no process has locked it: see `engine/lua/parked_jobs.lua`.
 """
@@ -15,7 +15,8 @@ from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import RateLimitedLog
 from redbroker.base.types import split_into_chunks
-from redbroker.engine.shares.parking import NONE_PARKED
+from redbroker.engine.shares.key_names import build_key_prefix, get_key_prefix
+from redbroker.engine.shares.parking import LISTED_KEYS_MAX, NONE_PARKED
 from redbroker.jobs.levels import PriorityOrder
 from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.store import LIMITED_FUNCTIONS_MAX, PARKED_PER_CALL_MAX
@@ -39,6 +40,8 @@ PROBE_S = 5.0
 WOKEN_AT_ONCE = 1_000
 """Woken jobs come before all others, so the backlog of a removed limit is woken in steps."""
 WAKE_INTERVAL_S = 0.5
+KEY_PROBES = 2
+"""So many probes look for keys after the members have changed. A member that has just left can still park jobs."""
 
 
 class ParkedJobs:
@@ -55,11 +58,19 @@ class ParkedJobs:
         self._timeout_s = max(TIMEOUT_S_MIN, queue.lock_ms / 1000 / CALLS_PER_LOCK)
         self._wake_count = 0
         self._park_count = 0
+        self.scan_cursors = dict[tuple[str, int], str]()
+        """The last name that `scan_keys` has returned, for each topic and partition that has more."""
         self.functions = set(functions)
         """The functions that may have parked jobs, as far as this process knows."""
 
     async def park(self, function: str, jobs: Iterable[LockedJob]) -> None:
-        """Give up the locks of jobs of one function, and let them wait in Redis. They lose no attempt."""
+        """Park jobs of one function, and note that it has some."""
+        await self.park_under(function, jobs)
+        self._park_count += 1
+        self.functions.add(function)
+
+    async def park_under(self, name: str, jobs: Iterable[LockedJob]) -> None:
+        """Give up the locks of jobs of one function or key, and let them wait in Redis. They lose no attempt."""
         jobs_by_partition = defaultdict[tuple["Topic", int], list["LockedJob"]](list)
         for job in jobs:
             if job.is_locked:
@@ -67,14 +78,12 @@ class ParkedJobs:
                 jobs_by_partition[job.partition.share.topic_partition].append(job)
         for (topic, partition), partition_jobs in jobs_by_partition.items():
             for chunk in split_into_chunks(partition_jobs, PARKED_PER_CALL_MAX):
-                await self._park_chunk(topic, partition, function, chunk)
-        self._park_count += 1
-        self.functions.add(function)
+                await self._park_chunk(topic, partition, name, chunk)
 
-    async def _park_chunk(self, topic: Topic, partition: int, function: str, jobs: Sequence[LockedJob]) -> None:
+    async def _park_chunk(self, topic: Topic, partition: int, name: str, jobs: Sequence[LockedJob]) -> None:
         """Park jobs with one call. If that fails, return them as usual, so that they lose no attempt."""
         offsets = [job.record.offset for job in jobs]
-        park = partial(self._store.park, topic, partition, self._membership.member_id, function, offsets)
+        park = partial(self._store.park, topic, partition, self._membership.member_id, name, offsets)
         try:
             await call_with_retries(park, self._timeout_s, setting="")
         except KafkaError as error:
@@ -93,24 +102,56 @@ class ParkedJobs:
             return []
         return [job for job in jobs if job.record.offset > first_offset]
 
+    async def load_first_offsets(self, topic: Topic, partition: int, names: Sequence[str]) -> dict[str, int]:
+        """Return the offset of the oldest parked job, for each of these keys that has one in the partition."""
+        first_offsets = {}
+        for chunk in split_into_chunks(names, LIMITED_FUNCTIONS_MAX):
+            results = await self._store.wake(topic, partition, dict.fromkeys(chunk, 0))
+            for name, (_, first_offset) in zip(chunk, results, strict=True):
+                if first_offset != NONE_PARKED:
+                    first_offsets[name] = first_offset
+        return first_offsets
+
+    async def scan_keys(self) -> list[str]:
+        """Return names of keys under which jobs may be parked. If there are many, the next call continues."""
+        all_names = []
+        for topic, partition in list(self._membership.partitions):
+            after = self.scan_cursors.pop((topic.name, partition), "")
+            list_keys = partial(self._store.parked_keys, topic, partition, after)
+            names = await call_with_retries(list_keys, self._timeout_s, setting="")
+            if len(names) == LISTED_KEYS_MAX:
+                self.scan_cursors[topic.name, partition] = names[-1]
+            all_names += names
+        return all_names
+
+    async def wake_keys(self, counts: Mapping[str, int]) -> None:
+        """Wake jobs of each key, for any process, until so many of them can be locked."""
+        for chunk in split_into_chunks(list(counts.items()), LIMITED_FUNCTIONS_MAX):
+            await self._wake_in(self._order_partitions(), dict(chunk))
+
     async def wake(self, counts: Mapping[str, int]) -> None:
         """Wake up to so many jobs of each function, for any process, and note which functions have more."""
         partitions = self._order_partitions()
         if not partitions or not counts:
             return
         park_count = self._park_count
+        still_parked = await self._wake_in(partitions, counts)
+        if park_count == self._park_count:  # otherwise the replies may be out of date
+            self.functions -= counts.keys()
+        self.functions |= still_parked
+
+    async def _wake_in(self, partitions: Iterable[tuple[Topic, int]], counts: Mapping[str, int]) -> set[str]:
+        """Wake up to so many jobs of each function or key in all these partitions. Return the names that have more."""
         left_counts = dict(counts)
         still_parked = set[str]()
         for topic, partition in partitions:
             wake = partial(self._store.wake, topic, partition, dict(left_counts))
             results = await call_with_retries(wake, self._timeout_s, setting="")
-            for function, (used_count, first_offset) in zip(counts, results, strict=True):
-                left_counts[function] -= used_count
+            for name, (used_count, first_offset) in zip(counts, results, strict=True):
+                left_counts[name] -= used_count
                 if first_offset != NONE_PARKED:
-                    still_parked.add(function)
-        if park_count == self._park_count:  # otherwise the replies may be out of date
-            self.functions -= counts.keys()
-        self.functions |= still_parked
+                    still_parked.add(name)
+        return still_parked
 
     def _order_partitions(self) -> list[tuple[Topic, int]]:
         """Return the partitions in the order in which they get room: by priority as for reads, and then in turns."""
@@ -125,7 +166,10 @@ class ParkedJobs:
 
 
 class RemovedLimits:
-    """Wakes jobs that other processes have parked, if their `functions` have no limit here, as after a deploy."""
+    """Wakes jobs that other processes have parked, if their `functions` have no limit here, as after a deploy.
+
+    `keyless_functions` are those without `max_running_per_key`. They can include `WHOLE_QUEUE`.
+    """
 
     def __init__(
         self,
@@ -135,12 +179,15 @@ class RemovedLimits:
         *,
         membership: ShareMembership,
         functions: Sequence[str],
+        keyless_functions: Iterable[str],
     ) -> None:
         self._queue = queue
         self._store = store
         self._clock = clock
         self._membership = membership
         self._functions = functions
+        self._key_prefixes = set(map(build_key_prefix, keyless_functions))
+        self._key_probes_left = 0
         self._parked = ParkedJobs(queue, store, membership, functions=())
         self._log = RateLimitedLog(log)
 
@@ -152,6 +199,7 @@ class RemovedLimits:
         while True:
             await self._membership.has_new_epoch.wait()
             self._membership.has_new_epoch.clear()
+            self._key_probes_left = KEY_PROBES
             while await self._probe():
                 await self._clock.sleep_at_least(PROBE_S)
 
@@ -161,6 +209,7 @@ class RemovedLimits:
             if not await self._store.has_limits():
                 return False
             await self._wake_all()
+            await self._probe_keys()
         except KafkaError as error:
             if error.code is ErrorCode.UNSUPPORTED_VERSION:
                 return False  # such a worker parks no jobs
@@ -168,6 +217,37 @@ class RemovedLimits:
                 message = "Queue %s: looking for jobs that wait for a removed limit failed, and is repeated: %s"
                 self._log.add("failed call", logging.WARNING, message, self._queue.name, error)
         return True
+
+    async def _probe_keys(self) -> None:
+        """Wake the jobs of keys without a limit, if the members have changed lately.
+
+        At other times, a process that has parked such jobs still runs, and wakes them itself.
+        """
+        if self._membership.has_new_epoch.is_set():
+            self._membership.has_new_epoch.clear()
+            self._key_probes_left = KEY_PROBES
+        if not self._key_probes_left:
+            return
+        try:
+            while await self._wake_some_keys():
+                await self._clock.sleep_at_least(WAKE_INTERVAL_S)
+        except KafkaError as error:
+            if error.code is not ErrorCode.UNSUPPORTED_VERSION:  # such a worker has only the other limits
+                raise
+        self._key_probes_left -= 1
+
+    async def _wake_some_keys(self) -> bool:
+        """Wake some jobs of each key without a limit, and return whether there was such a key."""
+        has_found_keys = False
+        unfinished = {(topic.name, partition) for topic, partition in self._membership.partitions}
+        self._parked.scan_cursors.clear()
+        while unfinished:
+            parked_names = await self._parked.scan_keys()
+            unfinished &= self._parked.scan_cursors.keys()
+            if names := [name for name in parked_names if get_key_prefix(name) in self._key_prefixes]:
+                has_found_keys = True
+                await self._parked.wake_keys(dict.fromkeys(names, max(1, WOKEN_AT_ONCE // len(names))))
+        return has_found_keys
 
     async def _wake_all(self) -> None:
         """Wake jobs in steps, until none of the functions has a parked one."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from redbroker.jobs.store import QueueStore
 
 LIMIT_OPTIONS = "rate= or max_running="
+KEY_LIMIT_OPTION = "max_running_per_key="
 DELIVERY_LIMIT = "share.delivery.count.limit"
 DELIVERY_LIMIT_MIN = 10
 """After so many deliveries, Kafka skips a job. By default, it allows no more."""
@@ -33,16 +34,21 @@ def build_unsupported_error(queue: str, options: str) -> ValueError:
 async def check_limits_supported(store: QueueStore, queue: QueueOptions, workers: Sequence[Worker]) -> None:
     """Raise ValueError if this process runs jobs under limits, and the workers of RedBroker are too old for them."""
     for worker in workers:
-        limits = [(name, *limit, 0) for name, limit in worker.collect_limits(queue.limit).items()]
+        limits = worker.collect_limits(queue.limit)
         if not limits:
             continue
-        declare_limits = partial(store.take_permits, "start", sequence=0, lease_ms=0, held_limits=limits, wanted=[])
+        has_keys = any(limit.per_key_max for limit in limits.values())
+        take_permits: Callable[..., Awaitable[object]] = store.take_permits
+        if has_keys:
+            take_permits = partial(store.take_key_permits, held_keys=[], wanted_keys=[])
+        held_limits = [(name, *limit.totals, 0) for name, limit in limits.items()]
+        declare_limits = partial(take_permits, "start", sequence=0, lease_ms=0, held_limits=held_limits, wanted=[])
         try:
             await call_with_retries(declare_limits, STORE_TIMEOUT_S)
         except KafkaError as error:
             if error.code is not ErrorCode.UNSUPPORTED_VERSION:
                 raise
-            raise build_unsupported_error(queue.name, LIMIT_OPTIONS) from None
+            raise build_unsupported_error(queue.name, KEY_LIMIT_OPTION if has_keys else LIMIT_OPTIONS) from None
 
 
 async def prepare_kafka_group(
@@ -60,6 +66,8 @@ async def prepare_kafka_group(
         raise build_unsupported_error(queue.name, "schedules (every=)")
     if any(target.has_result for target in targets):
         raise build_unsupported_error(queue.name, "functions with result=")
+    if queue.limit.per_key_max or any(target.limit.per_key_max for target in targets):
+        raise build_unsupported_error(queue.name, KEY_LIMIT_OPTION)
     if queue.limit != NO_LIMIT or any(target.limit != NO_LIMIT for target in targets):
         raise build_unsupported_error(queue.name, LIMIT_OPTIONS)
     stored_configs = await store.load_configs()

@@ -34,6 +34,7 @@ from redbroker.app.jobs.checked_options import (
     warn_of_timetable,
 )
 from redbroker.app.jobs.declaration import FunctionDeclaration
+from redbroker.app.jobs.job_keys import build_missing_key_error
 from redbroker.app.jobs.job_results import find_result_type
 from redbroker.app.jobs.plain import build_unsupported_error, check_limits_supported, prepare_kafka_group
 from redbroker.app.jobs.sent_job import SentJob
@@ -132,6 +133,7 @@ class Queue(Generic[V]):
         )
         self._job_functions: list[JobFunction[..., Any, Any]] = []
         self._has_function_options = concurrency is not None or drain_s is not None
+        self._uses_keys = options.limit.per_key_max > 0  # whether a job may need or get a key that it is not sent with
         self._stores_calls = False  # Django's backend sets this, to store the value of each job with its state
         self._waiting_jobs = WaitingJobs(sender, options)
         self.name = options.name
@@ -225,6 +227,8 @@ class Queue(Generic[V]):
             raise ValueError(f'Queue {self.name!r} has a function {name!r} already. Fix: function(name="…") for one.')
         self._register(self._functions_worker)
         self._functions_worker.targets[name] = target
+        if target.key or target.limit.per_key_max:
+            self._uses_keys = True
 
     def _register(self, worker: Worker) -> None:
         """Make this the worker of the queue. Raises ValueError if it has another, and RuntimeError if the app runs."""
@@ -296,6 +300,8 @@ class Queue(Generic[V]):
         `job-unique` and `job-unique-until` are reserved: with one of them, a warning is logged.
         """
         key = key.encode() if isinstance(key, str) else key
+        if key is None and self._uses_keys:
+            key = self._build_key(value)
         options = check_job_options(
             self.options,
             key=key,
@@ -464,6 +470,8 @@ class Queue(Generic[V]):
         if any(schedule["unique"] == unique and schedule["priority"] != priority for schedule in self.schedules):
             raise ValueError(f"Queue {self.name!r} has a schedule {unique!r} already. Fix: give one another name.")
         self.sender.to_bytes(options.topic, None, value)  # raises if it has another type
+        if key is None and self._uses_keys:
+            key = self._build_key(value)
         self.schedules.append(
             {
                 "value": value,
@@ -656,6 +664,16 @@ class Queue(Generic[V]):
             return None
         self._keyless_count += 1
         return self._keyless_count % topic.partitions
+
+    def _build_key(self, value: Any) -> bytes | None:
+        """Return the key that the function of a job declares, if any. Raises ValueError if a limit lacks its key."""
+        function = self._find_function_name(value)
+        target = self._functions_worker.targets.get(function)
+        if target is not None and target.key is not None:
+            return target.key.fill(value)
+        if self.options.limit.per_key_max or (target is not None and target.limit.per_key_max):
+            raise build_missing_key_error(self.name, function)
+        return None
 
     def _find_function_name(self, value: Any) -> str:
         """Return the name of the function that a job with this value calls; empty if the queue has one worker."""

@@ -244,7 +244,7 @@ class LimitReporter:
         """Return the limits for the log: `max_running=8, rate=2/m of function report`."""
         descriptions = []
         for function, limit in self._limits.items():
-            arguments = {"rate": limit.rate, "max_running": limit.running_max}
+            arguments = {"rate": limit.rate, "max_running": limit.running_max, "max_running_per_key": limit.per_key_max}
             description = " ".join(f"{name}={value}" for name, value in arguments.items() if value)
             descriptions.append(f"{description} of function {function}" if function else description)
         return ", ".join(descriptions)
@@ -255,7 +255,11 @@ class LimitReporter:
 
     async def run(self) -> None:
         """Store the report regularly, until cancelled."""
-        report = orjson.dumps([(function, *limit) for function, limit in self._limits.items()])
+        rows = []
+        for function, limit in self._limits.items():
+            numbers = limit if limit.per_key_max else limit.totals  # workers of 0.9.0 reject a longer row
+            rows.append((function, *numbers))
+        report = orjson.dumps(rows)
         while True:
             try:
                 await self._store.report("limits", {self._member_id: report})

@@ -155,6 +155,7 @@ class QueueRunner(Runner):
                 clock,
                 membership=self._membership,
                 limits=limits,
+                key_templates={name: target.key for name, target in worker.targets.items() if target.key},
                 concurrency=worker.concurrency,
                 waiting=self._jobs.waiting,
                 find_function=processor.find_function,
@@ -162,9 +163,15 @@ class QueueRunner(Runner):
             )
         self._removed_limits = None
         unlimited_functions = [name for name in worker.targets if name != WHOLE_QUEUE and name not in limits]
-        if unlimited_functions and not store.has_only_kafka_apis:
+        keyless_functions = {WHOLE_QUEUE, *worker.targets} - {name for name in limits if limits[name].per_key_max}
+        if keyless_functions and not store.has_only_kafka_apis:
             self._removed_limits = RemovedLimits(
-                queue, store, clock, membership=self._membership, functions=unlimited_functions
+                queue,
+                store,
+                clock,
+                membership=self._membership,
+                functions=unlimited_functions,
+                keyless_functions=keyless_functions,
             )
         self._executor = JobExecutor(
             queue,

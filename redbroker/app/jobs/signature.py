@@ -133,6 +133,11 @@ class Signature:
             )
 
     @property
+    def sent_parameters(self) -> Mapping[str, Parameter]:
+        """The parameters that a sender passes, by name."""
+        return self._sent_signature.parameters
+
+    @property
     def needs_job(self) -> bool:
         """Whether the function has a parameter for the `Job`."""
         return self._job_parameter is not None

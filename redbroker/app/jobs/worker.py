@@ -15,6 +15,7 @@ from redbroker.engine.shares.limits import NO_LIMIT, WHOLE_QUEUE, Limit
 from redbroker.jobs.store import LIMITED_FUNCTIONS_MAX
 
 if TYPE_CHECKING:
+    from redbroker.app.jobs.job_keys import KeyTemplate
     from redbroker.app.jobs.signature import Signature
 
 
@@ -33,7 +34,8 @@ class Target:
     signature     None for the function of `@queue.worker`, which is called with the value of the job
     own_process   whether it runs in child processes
     has_result    whether it was declared with `result=`
-    limit         its own `rate` and `max_running`
+    limit         its own `rate`, `max_running` and `max_running_per_key`
+    key           builds the key of a job that is sent without one
     """
 
     function: Callable[..., Any]
@@ -43,6 +45,7 @@ class Target:
     own_process: bool = False
     has_result: bool = False
     limit: Limit = NO_LIMIT
+    key: KeyTemplate | None = None
 
     def __post_init__(self) -> None:
         check_job_retry(self.retry)

@@ -92,6 +92,8 @@ def make_job_event(
     if unsupported:
         raise TypeError(f"A job in the outbox cannot have {min(unsupported)}=. Fix: remove it.")
     job_id = new_id()
+    if key is None and queue._uses_keys:
+        key = queue._build_key(value)
     options = check_job_options(
         queue.options,
         key=key,

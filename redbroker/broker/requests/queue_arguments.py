@@ -27,6 +27,7 @@ VALUES_MAX_BY_CALL = {
     "report": 2_100,
     "send_due": 600,
     "take_permits": 2_300,
+    "take_key_permits": 17_400,
     "park": 550,
     "wake": 250,
 }
@@ -43,9 +44,9 @@ EXPIRED_COUNTS = TypeAdapter[Any](Annotated[list[tuple[BoundedString, Ms, Attemp
 """Validates a report on expired jobs. Each row has a function, the start of a period, and a count."""
 RUNNING = TypeAdapter(tuple[BoundedString, dict[BoundedString, Ms]])
 """Validates a report on running jobs: the process, and for how long each job has run."""
-REPORTED_LIMITS = TypeAdapter[Any](
-    Annotated[list[tuple[Word, LimitNumber, SpanMs, LimitNumber]], Field(fail_fast=True)]
-)
+ReportedLimit = tuple[Word, LimitNumber, SpanMs, LimitNumber]
+ReportedKeyLimit = tuple[Word, LimitNumber, SpanMs, LimitNumber, LimitNumber]
+REPORTED_LIMITS = TypeAdapter[Any](Annotated[list[ReportedLimit | ReportedKeyLimit], Field(fail_fast=True)])
 """Validates a report on limits. Each row has a function, and the fields of `Limit`."""
 
 
@@ -129,7 +130,7 @@ def check_report(part: str, report_json: bytes) -> None:
                 raise ValueError("A period has no attempts.")
     if part == "limits":
         rows = _parse_rows(report_json)
-        for _function, starts_max, span_ms, _running_max in REPORTED_LIMITS.validate_python(rows, strict=True):
+        for _function, starts_max, span_ms, *_ in REPORTED_LIMITS.validate_python(rows, strict=True):
             if starts_max and not span_ms:
                 raise ValueError("A rate has no span.")
     if part == "expired":

@@ -45,7 +45,9 @@ LOADING_CALLS = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_
 """The calls that load whole jobs."""
 LOADING_AT_ONCE = 8
 BATCHES_AT_ONCE = 8
-FREE_CALLS = frozenset({"create", "acknowledge", "copied", "take_permits", "park", "wake"})
+FREE_CALLS = frozenset(
+    {"create", "acknowledge", "copied", "take_permits", "take_key_permits", "park", "parked_keys", "wake"}
+)
 """The calls that count for no quota of bytes."""
 CANCELLED_JOB_ARGUMENTS = {"cancel": "id", "cancel_unique": "unique"}
 """The calls that cancel a job, each with the argument that names the job in the audit log."""
@@ -183,7 +185,7 @@ async def parse_arguments(call: Any, topics: Sequence[Topic], ctx: RequestContex
         raise ValueError("The level is no topic of the queue.")
     if call_name == "create" and await ctx.engine.topics.find(call.queue) is None:
         raise build_no_topic_error()
-    if call_name == "take_permits" and not (topics and await may_store(call.queue, ctx)):
+    if call_name in ("take_permits", "take_key_permits") and not (topics and await may_store(call.queue, ctx)):
         raise build_no_topic_error()
     if call_name == "acknowledge":
         check_ending_order(arguments["endings"])

@@ -29,6 +29,7 @@ CALL_PERMISSIONS: dict[str, Sequence[Permission]] = {
     ),
     **dict.fromkeys(("acknowledge", "copied", "report"), MEMBER_PERMISSIONS),
     **dict.fromkeys(("take_permits", "has_limits", "park", "wake"), MEMBER_PERMISSIONS),
+    **dict.fromkeys(("take_key_permits", "parked_keys"), MEMBER_PERMISSIONS),
 }
 
 

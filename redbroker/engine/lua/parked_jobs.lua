@@ -1,4 +1,4 @@
--- parked_jobs: manages the jobs of a partition that wait for the limit of their function.
+-- parked_jobs: manages the jobs of a partition that wait for the limit of their function, or of their key.
 --
 -- A parked job is a returned record with a late due time (lib/share_ranges.lua). So for all other scripts and versions
 -- it is an ordinary record in flight, and at that time any member acquires it.
@@ -6,6 +6,9 @@
 -- The sorted set `parked` lets a process wake it earlier. Its entries are "<function> <first> <last> <due>", all with
 -- the score 0, so those of a function are in the order of their offsets. No other script updates them. An entry only
 -- counts for the records that are still returned with exactly this due time.
+--
+-- The name of a key (shares/key_names.py) can stand in place of a function. Its woken jobs keep an entry until a member
+-- has acquired them, so that they use up only the room of their own key. `count` also takes the prefix of such names.
 --
 -- `action` is applied to each of the repeated arguments. It is one of
 --
@@ -15,6 +18,7 @@
 --           others: the room in the limit may be for those. The `result` has how much of `number` is used, and the
 --           first offset that is still parked, or -1
 --   count   the `result` is the number of parked jobs. After some thousand entries, each counts as one job
+--   keys    the `result` has the next `number` names of keys with entries, after `name`
 --
 -- KEYS     state shares held due parked free
 -- ARGV     topic_id action owner park_ms:int
@@ -46,9 +50,14 @@ local function read_entry(entry)
   return tonumber(first), tonumber(last), tonumber(due_ms)
 end
 
--- Returns up to `count` entries of a function, the oldest first.
-local function list_entries(name, count)
-  return redis.call('ZRANGE', parked, '[' .. name .. ' ', '(' .. name .. '!', 'BYLEX', 'LIMIT', 0, count)
+-- Returns a string that is sorted right after the entries of a name, or of all keys with a prefix.
+local function build_end(name)
+  return name .. (string.sub(name, -1) == '/' and '~' or '!')
+end
+
+-- Returns up to `count` entries of a name, the oldest first. With `after`, they are those behind this string.
+local function list_entries(name, count, after)
+  return redis.call('ZRANGE', parked, '(' .. (after or name), '(' .. build_end(name), 'BYLEX', 'LIMIT', 0, count)
 end
 
 -- Returns the parts of the stored ranges from `first` to `last` that have this owner, and this due time, if any.
@@ -130,6 +139,54 @@ local function wake(name, count)
   end
 end
 
+-- Wakes jobs of a key until `count` of them are due. Returns how many are, the first offset that is due or parked, or
+-- -1, and whether it has woken any. They are due from now on, so that busy keys hold up no retries and no functions.
+local function wake_key(name, count)
+  local due_count = 0
+  local first_waiting = nil
+  local has_woken = false
+  local after = nil
+  while work_left > 0 and not (first_waiting and due_count == count) do
+    local entry = list_entries(name, 1, after)[1]
+    if not entry then break end
+    after = entry
+    local first, last, due_ms = read_entry(entry)
+    local parts, range_count = find_parts(math.max(first, log_start), last, FREE, due_ms)
+    work_left = work_left - 1 - range_count
+    local part = parts[1]
+    if part then
+      first_waiting = first_waiting or part.first
+      part.last = math.min(part.last, part.first + count - due_count - 1)
+      due_count = due_count + part.last - part.first + 1
+    end
+    if not part then
+      redis.call('ZREM', parked, entry)
+    elseif count > 0 and due_ms > now then
+      allow_when_full(shares)
+      free_part(part, now, 0)
+      store_entry(name, part.first, part.last, now)
+      if part.last < last then store_entry(name, part.last + 1, last, due_ms) end
+      redis.call('ZREM', parked, entry)
+      after = build_entry_prefix(name, part.last + 1)
+      has_woken = true
+    end
+  end
+  return due_count, first_waiting or -1, has_woken
+end
+
+-- Returns up to `count` names of keys with entries, after `last_name`. That is empty for the first ones.
+local function list_keys(last_name, count)
+  local names = {}
+  local after = string.sub(last_name, 1, 1) == '/' and build_end(last_name) or nil
+  while #names < count do
+    local entry = list_entries('/', 1, after)[1]
+    if not entry then break end
+    names[#names + 1] = string.match(entry, '^%S+')
+    after = build_end(names[#names])
+  end
+  return names
+end
+
 -- Returns whether an entry is sorted before a string. Lua's own `<` would depend on the locale of the server.
 local function is_before(entry, bound)
   for i = 1, #bound do
@@ -155,7 +212,7 @@ local function count_entries_before(bound)
 end
 
 local function count_parked(name)
-  local count = count_entries_before(name .. '!') - count_entries_before(name .. ' ')
+  local count = count_entries_before(build_end(name)) - count_entries_before(name .. ' ')
   for _, entry in ipairs(list_entries(name, 5 * RANGES_MAX)) do
     count = count - 1 -- its exact number of jobs follows
     for _, part in ipairs(find_parked_parts(entry)) do
@@ -174,6 +231,12 @@ for i = REST, #ARGV, 3 do
   local number = tonumber(ARGV[i + 1])
   if action == 'park' then
     reply[#reply + 1] = park(name, number, tonumber(ARGV[i + 2]))
+  elseif action == 'keys' then
+    reply[#reply + 1] = list_keys(name, number)
+  elseif action == 'wake' and string.sub(name, 1, 1) == '/' then
+    local due_count, first_waiting, has_woken_key = wake_key(name, number)
+    has_woken = has_woken or has_woken_key
+    reply[#reply + 1] = {due_count, first_waiting}
   elseif action == 'wake' then
     local woken, first_parked = wake(name, has_woken_before and 0 or number)
     has_woken = has_woken or woken > 0

@@ -6,6 +6,9 @@
 -- `wanted` has a number for each job that should start: the index of its function's limit, from 0. A job needs room
 -- there and in the first limit. `grants` has "1" for each job that may start, and "0" for the others.
 --
+-- The last limits can be those of keys (shares/key_names.py). A job that needs room there has their indexes after its
+-- first one, as in "1,5,6". A key is stored only among the `holders`, so nothing remains of an idle one.
+--
 -- `call` grows with each call of a member. A repeated call gets the same `grants`, and an older one changes nothing.
 --
 -- A `room` describes a limit: how many more jobs can start, the ms until its rate allows the next one, the jobs that
@@ -23,7 +26,7 @@
 --                          deploy can change the span, so a limit counts the starts in all logs with its name
 --   needed_ms              when the last lease and the last span end
 --
--- A name is `=` and the name of a function, or only `=` for the whole queue.
+-- A name is `=` and the name of a function or a key, or only `=` for the whole queue.
 --
 -- KEYS     limits
 -- ARGV     member call:int lease_ms:int wanted keep_ms:int has_no_expiry:int
@@ -158,7 +161,10 @@ for i = REST, #ARGV, 5 do
   local limit = read_limit(name, tonumber(ARGV[i + 1]), tonumber(ARGV[i + 2]), tonumber(ARGV[i + 3]))
   limit.held = tonumber(ARGV[i + 4])
   all_limits[#all_limits + 1] = limit
-  declarations[#declarations + 1] = table.concat({name, ARGV[i + 1], ARGV[i + 2], ARGV[i + 3]}, ' ')
+  local is_key = string.sub(name, 2, 2) == '/'
+  if not is_key then
+    declarations[#declarations + 1] = table.concat({name, ARGV[i + 1], ARGV[i + 2], ARGV[i + 3]}, ' ')
+  end
   longest_ms = math.max(longest_ms, limit.span_ms)
 end
 
@@ -191,18 +197,28 @@ end
 
 -- 1. Decide for each job, in order.
 local grants = {}
-for index in string.gmatch(wanted, '%d+') do
+for index, key_indexes in string.gmatch(wanted, '(%d+)(%S*)') do
   local limit = all_limits[tonumber(index) + 1]
+  local key_limits = {}
+  for key_index in string.gmatch(key_indexes, '%d+') do
+    key_limits[#key_limits + 1] = all_limits[tonumber(key_index) + 1]
+  end
   local position = #grants + 1
   local is_granted
   if is_repeated then
     is_granted = own_holder.call == call and string.sub(own_holder.grants, position + 1, position + 1) == '1'
   else
     is_granted = count_room(limit) > 0 and count_room(all_limits[1]) > 0
+    for _, key_limit in ipairs(key_limits) do
+      is_granted = is_granted and count_room(key_limit) > 0
+    end
   end
   if is_granted then
     take(limit)
     if limit ~= all_limits[1] then take(all_limits[1]) end
+    for _, key_limit in ipairs(key_limits) do
+      take(key_limit)
+    end
   end
   grants[position] = is_granted and '1' or '0'
 end
@@ -225,13 +241,14 @@ if declared ~= old_declared then
 end
 allow_when_full(limits) -- jobs must run, so that they leave Redis
 if #ended_logs > 0 then redis.call('HDEL', limits, unpack(ended_logs)) end
-local counts = ''
+local counts = {}
 for _, limit in ipairs(all_limits) do
   store_starts(limit)
-  if limit.held > 0 then counts = counts .. string.format(' %s %.0f', limit.name, limit.held) end
+  if limit.held > 0 then counts[#counts + 1] = string.format(' %s %.0f', limit.name, limit.held) end
 end
-if counts ~= '' and (own_holder or #holders < HOLDERS_MAX) then
-  holders[#holders + 1] = string.format('%s %.0f %.0f =', member, call, now + lease_ms) .. reply[1] .. counts
+if #counts > 0 and (own_holder or #holders < HOLDERS_MAX) then
+  local lease = string.format('%s %.0f %.0f =', member, call, now + lease_ms)
+  holders[#holders + 1] = lease .. reply[1] .. table.concat(counts)
 end
 needed_ms = math.max(tonumber(needed_ms or 0), now + longest_ms)
 redis.call('HSET', limits, 'holders', table.concat(holders, '\n'), 'declared', declared,

@@ -12,6 +12,7 @@ from redbroker.base.errors import value_or_raise
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.scripts import script
+from redbroker.engine.shares.key_names import build_key_prefix
 from redbroker.engine.shares.parking import count_parked
 
 if TYPE_CHECKING:
@@ -27,11 +28,20 @@ SPAN_UNITS_MS = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000, "ms":
 
 
 class Limit(NamedTuple):
-    """At most `starts_max` attempts start within any `span_ms`, and at most `running_max` run. 0 means no limit."""
+    """At most `starts_max` attempts start within any `span_ms`, and at most `running_max` run. 0 means no limit.
+
+    At most `per_key_max` of the running jobs have the same key.
+    """
 
     starts_max: int = 0
     span_ms: int = 0
     running_max: int = 0
+    per_key_max: int = 0
+
+    @property
+    def totals(self) -> tuple[int, int, int]:
+        """The numbers that apply to the jobs of all keys together."""
+        return self.starts_max, self.span_ms, self.running_max
 
     @property
     def rate(self) -> str | None:
@@ -53,7 +63,8 @@ class LimitState(NamedTuple):
     function   its name, or None for the limit of the whole queue
     running    the jobs that run under this limit
     started    the attempts that have started within the span of the rate; 0 without a rate
-    waiting    the parked jobs of the function, or all waiting jobs of the queue
+    waiting    the parked jobs of the function, or all waiting jobs of the queue. While only keys hold jobs back,
+               it counts these jobs
     """
 
     function: str | None
@@ -63,6 +74,8 @@ class LimitState(NamedTuple):
     started: int
     waiting: int
     is_reached: bool
+    max_running_per_key: int | None = None
+    waits_for_keys: bool = False
 
     @property
     def is_waited_for(self) -> bool:
@@ -89,9 +102,9 @@ class Limits:
         sequence: int,
         lease_ms: int,
         limits: Sequence[tuple[str, int, int, int, int]],
-        wanted: Sequence[int],
+        wanted: Sequence[int | str],
     ) -> tuple[list[bool], list[tuple[int, int]]]:
-        """Store how many jobs a member runs, and let it start more. `Calls.take_permits` describes the arguments."""
+        """Store how many jobs a member runs, and let it start more. The script describes the arguments."""
         key = GroupKeys(self._shares.prefix, queue).limits
         has_no_expiry = self._track_expiry(key, DECLARED_MS)
         args: list[str | int] = [member, sequence, lease_ms, " ".join(map(str, wanted)), DECLARED_MS, has_no_expiry]
@@ -118,7 +131,7 @@ class Limits:
             return []
         args: list[str | int] = ["", 0, 0, "", 0, 0]  # without a member, the script only reads
         for function, limit in limits.items():
-            args += (function, *limit, 0)
+            args += (function, *limit.totals, 0)
         _, *rooms = await self._storage.run(script("take_permits"), (key,), args)
         states = []
         for (function, limit), (room, _, running, started) in zip(limits.items(), rooms, strict=True):
@@ -133,8 +146,20 @@ class Limits:
                 waiting=await self._count_waiting(queue, topics, function),
                 is_reached=room == 0,
             )
+            if limit.per_key_max:
+                state = await self._add_keys(queue, topics, state, limit.per_key_max)
             states.append(state)
         return states
+
+    async def _add_keys(self, queue: str, topics: Sequence[Topic], state: LimitState, per_key_max: int) -> LimitState:
+        """Return the state of a limit with the jobs that wait for their key."""
+        state = state._replace(max_running_per_key=per_key_max)
+        parked_count = await self._count_waiting(queue, topics, build_key_prefix(state.function or WHOLE_QUEUE))
+        if parked_count and not state.is_reached:
+            return state._replace(waiting=parked_count, waits_for_keys=True)
+        if state.function is None:
+            return state  # it has counted all waiting jobs
+        return state._replace(waiting=state.waiting + parked_count)
 
     async def _load_declared(self, key: bytes) -> dict[str, Limit]:
         """Return the limits of the last call by function, unless that is `DECLARED_MS` ago."""
@@ -150,7 +175,7 @@ class Limits:
         return limits
 
     async def _count_waiting(self, queue: str, topics: Sequence[Topic], function: str) -> int:
-        """Count the parked jobs of a function, or for `WHOLE_QUEUE` all that wait for their first attempt."""
+        """Count the parked jobs of a function or a prefix of keys, or for `WHOLE_QUEUE` all without an attempt."""
         waiting_count = 0
         for topic in topics:
             for partition in range(topic.partitions):

@@ -1,4 +1,4 @@
-"""Jobs that wait in Redis for the limit of their function. `lua/parked_jobs.lua` describes the data.
+"""Jobs that wait in Redis for the limit of their function or key. `lua/parked_jobs.lua` describes the data.
 
 All calls can be repeated, and raise KafkaError.
 """
@@ -17,6 +17,7 @@ if TYPE_CHECKING:
 
 NONE_PARKED = -1
 """In place of the first offset that is parked."""
+LISTED_KEYS_MAX = 200
 
 
 async def park_jobs(
@@ -44,6 +45,12 @@ async def wake_parked(storage: Storage, share: SharePartition, counts: Mapping[s
 async def count_parked(storage: Storage, share: SharePartition, function: str) -> int:
     """Count the parked jobs of a function. Beyond some thousand separate ranges, each counts as one job."""
     return sum(await _run_action(storage, share, "count", [(function, 0, 0)]))
+
+
+async def list_parked_keys(storage: Storage, share: SharePartition, after: str) -> list[str]:
+    """Return the next `LISTED_KEYS_MAX` names of keys under which jobs may be parked. `after` is empty at first."""
+    [names] = await _run_action(storage, share, "keys", [(after, LISTED_KEYS_MAX, 0)])
+    return [name.decode() for name in names]
 
 
 async def _run_action(

@@ -114,6 +114,8 @@ class RemoteStore:
     acknowledge = forward_to_worker(Calls.acknowledge)
     copied = forward_to_worker(Calls.copied)
     take_permits = forward_to_worker(Calls.take_permits)
+    take_key_permits = forward_to_worker(Calls.take_key_permits)
+    parked_keys = forward_to_worker(Calls.parked_keys)
     has_limits = forward_to_worker(Calls.has_limits)
     park = forward_to_worker(Calls.park)
     wake = forward_to_worker(Calls.wake)

@@ -29,7 +29,7 @@ class Process:
 
     async def take(self, wanted: Sequence[int], held: tuple[int, int] = (0, 0), step: int = 1) -> list[bool]:
         self.call += step
-        limits = [(name, *limit, count) for (name, limit), count in zip(self.limits.items(), held, strict=True)]
+        limits = [(name, *limit.totals, count) for (name, limit), count in zip(self.limits.items(), held, strict=True)]
         grants, self.rooms = await self.engine.limits.take_permits(
             "jobs", self.name, self.call, self.lease_ms, limits, wanted
         )
@@ -46,7 +46,7 @@ async def test_a_job_needs_room_in_both_limits_and_a_refused_one_uses_neither(en
     assert (room, function_room) == (0, (0, 0))
     assert HOUR_MS - 60_000 < wait_ms <= HOUR_MS
     states = await engine.limits.load_states("jobs", [])
-    assert states == [(None, "4/h", None, 3, 4, 0, True), ("f", None, 1, 1, 0, 0, True)]
+    assert states == [(None, "4/h", None, 3, 4, 0, True, None, False), ("f", None, 1, 1, 0, 0, True, None, False)]
 
 
 async def test_a_repeated_call_counts_once_and_an_older_one_not_at_all(engine: Engine) -> None:

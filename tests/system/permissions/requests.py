@@ -54,6 +54,8 @@ CALLS = [
     Call("end", WORK, job="running"),
     Call("acknowledge", WORK, {"member": MEMBER, "endings": [["accept", *RUNNING, 0]]}),
     Call("take_permits", WORK, {"member": "ben"}),
+    Call("take_key_permits", WORK, {"member": "ben"}),
+    Call("parked_keys", WORK, changes=False),
     Call("park", WORK, {"member": MEMBER, "offsets": [RUNNING_OFFSET]}),
     Call("wake", WORK),
     Call("has_limits", WORK, changes=False),

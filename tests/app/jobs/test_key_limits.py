@@ -1,0 +1,157 @@
+"""`max_running_per_key` in apps: directly, through a worker, and in `app.test()`."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from typing import Any
+
+import pytest
+
+from redbroker import Job, RedBroker, Retry
+from redbroker.app.jobs import key_limits
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+SCOPES = pytest.mark.parametrize("scope", ["queue", "function"])
+
+
+class Journal:
+    """What the jobs of several services have done. Those of the document `hot` end only when `gate` is set."""
+
+    def __init__(self) -> None:
+        self.started = list[str]()
+        self.ended = list[str]()
+        self.attempts = set[int]()
+        self.running = Counter[str]()
+        self.most_running = 0
+        self.gate = asyncio.Event()
+
+
+class Service:
+    """An app in which the queue or the function `index` has a limit for each document."""
+
+    def __init__(
+        self, url: str, journal: Journal, scope: str = "function", per_key: int | None = 1, **of_queue: Any
+    ) -> None:
+        self.app = RedBroker(url)
+        self.queue = self.app.queue("work", max_running_per_key=per_key if scope == "queue" else None, **of_queue)
+        key = "{document}" if per_key else None
+
+        @self.queue.function(key=key, max_running_per_key=per_key if scope == "function" else None)
+        async def index(job: Job, document: str, seconds: float = 0) -> None:
+            journal.started.append(document)
+            journal.attempts.add(job.attempt)
+            journal.running[document] += 1
+            journal.most_running = max(journal.most_running, journal.running[document])
+            try:
+                if document == "hot":
+                    await journal.gate.wait()
+                await asyncio.sleep(seconds)
+            finally:
+                journal.running[document] -= 1
+            journal.ended.append(document)
+
+        self.index = index
+
+    async def send(self, documents: list[str], seconds: float = 0, **options: Any) -> None:
+        await asyncio.gather(*(self.index.options(**options).send(document, seconds) for document in documents))
+
+
+@pytest.mark.virtual_time
+@SCOPES
+@pytest.mark.parametrize("per_key", [1, 3])
+async def test_the_limit_holds_in_all_processes_without_gaps(valkey: Server, scope: str, per_key: int) -> None:
+    journal = Journal()
+    first, second = (Service(valkey.url, journal, scope, per_key) for _ in range(2))
+    now_s = asyncio.get_running_loop().time
+    async with first.app, second.app:
+        began_s = now_s()
+        await first.send(["a", "b", "c"] * 12, seconds=0.3)
+        await until(lambda: len(journal.ended) == 36)
+        assert now_s() - began_s < 12 / per_key * 0.35
+    assert journal.most_running == per_key
+    assert journal.attempts == {1}
+
+
+@pytest.mark.parametrize("of_queue", [{}, {"max_running": 2}])
+async def test_other_keys_pass_a_large_backlog(valkey: Server, of_queue: dict[str, Any]) -> None:
+    journal = Journal()
+    service = Service(valkey.url, journal, concurrency=2, **of_queue)
+    async with service.app:
+        await service.send(["hot"] * 10_000)
+        await service.send(["cold"])
+        await until(lambda: journal.ended == ["cold"])
+        assert journal.started == ["hot", "cold"]
+        journal.gate.set()
+        await until(lambda: len(journal.ended) > 100)
+    assert journal.most_running == 1
+    assert journal.attempts == {1}
+
+
+@SCOPES
+async def test_a_test_settles_without_moving_its_clock(scope: str) -> None:
+    journal = Journal()
+    service = Service("redis://127.0.0.1", journal, scope, priorities=True)
+    async with service.app.test() as t:
+        for priority in ("low", "normal", "high"):
+            await service.send(["a", "b"] * 4, priority=priority, delay=5)
+        await t.advance(5)
+        assert len(journal.ended) == 24
+    assert journal.most_running == 1
+
+
+async def test_a_job_frees_its_key_until_its_retry() -> None:
+    app = RedBroker()
+    queue = app.queue("work", value=int, max_running_per_key=1, retry=Retry(backoff_s=10))
+    calls = []
+
+    @queue.worker
+    async def work(number: int, job: Job) -> None:
+        calls.append(number)
+        if number == 0 and job.attempt == 1:
+            raise LookupError
+
+    async with app.test() as t:
+        await asyncio.gather(*(queue.send(number, key=b"\xff a\n" * 1000) for number in range(2)))
+        await t.settle()
+        assert calls == [0, 1]
+        await t.advance(10)
+        assert calls == [0, 1, 0]
+
+
+@pytest.mark.virtual_time
+async def test_jobs_of_a_sender_without_the_limit_get_their_key(valkey: Server) -> None:
+    journal = Journal()
+    old = Service(valkey.url, journal, per_key=None)
+    async with old.app.sending(), Service(valkey.url, journal, drain_s=0).app:
+        await old.send(["hot", "hot", "cold"])
+        await asyncio.sleep(3)
+        assert journal.started == ["hot", "cold"]
+
+
+@pytest.mark.virtual_time
+@SCOPES
+@pytest.mark.parametrize("new_limit", [1, None])
+async def test_the_next_version_finds_the_parked_jobs(valkey: Server, scope: str, new_limit: int | None) -> None:
+    journal = Journal()
+    old = Service(valkey.url, journal, scope, drain_s=0)
+    async with old.app:
+        await old.send(["hot"] * 20)
+        await asyncio.sleep(2)
+    journal.gate.set()
+    async with Service(valkey.url, journal, scope, new_limit).app:
+        await asyncio.sleep(3)
+        assert len(journal.ended) == 20
+
+
+@pytest.mark.virtual_time
+async def test_a_process_with_too_many_keys_lets_jobs_wait(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(key_limits, "HELD_KEYS_MAX", 4)
+    journal = Journal()
+    service = Service(valkey.url, journal)
+    async with service.app:
+        await service.send(list("abcdefgh"), seconds=1)
+        await asyncio.sleep(0.5)
+        assert len(journal.started) == 3
+        await until(lambda: len(journal.ended) == 8)
