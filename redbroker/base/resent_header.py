@@ -57,6 +57,11 @@ def read_original_position(record: StoredRecord, topic: str) -> bytes | None:
     return None
 
 
+def is_resent(headers: Headers) -> bool:
+    """Return whether these are the headers of a dead letter that was sent again, with or without a correction."""
+    return any(name in (RESENT_HEADER, CORRECTED_HEADER) for name, _ in headers)
+
+
 def remove_resent_header(headers: Headers) -> Headers:
     """Return the headers without the two of this module. If they have neither, return the same object."""
     own_headers = [header for header in headers if header[0] not in (RESENT_HEADER, CORRECTED_HEADER)]

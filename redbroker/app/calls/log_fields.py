@@ -88,6 +88,15 @@ def log_fields() -> dict[str, Any]:
     return current.describe(*current.arguments)
 
 
+def get_current_record() -> tuple[ConsumerRecord, str, str] | None:
+    """Return the record, the topic and the group of the handler or job that runs, or None outside of them."""
+    current = CURRENT.get()
+    if current is None or current.describe is not describe_record or not log_fields():
+        return None
+    record, topic, group, *_ = current.arguments
+    return record, topic, group
+
+
 def add_log_fields(_logger: object, _method: str, event: Event) -> Event:
     """Add the fields of the running handler or job to an event of structlog, and return the event.
 

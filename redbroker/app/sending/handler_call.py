@@ -13,6 +13,7 @@ import asyncio
 import functools
 import inspect
 import os
+from collections import Counter
 from collections.abc import Callable, Coroutine
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
@@ -75,6 +76,7 @@ class HandlerCall:
         "on_send",
         "outbox_sends",
         "results",
+        "set_counts",
     )
 
     def __init__(self, results: Results | None = None, counts: InboxCounts | None = None, context: Any = None) -> None:
@@ -84,6 +86,7 @@ class HandlerCall:
         self.outbox_sends: OutboxSends | None = None  # with `inbox=`
         self.on_send: Callable[[], None] | None = None  # after `Inbox.is_new`, it warns
         self.limit: asyncio.Timeout | None = None  # enforces the handler's `timeout_s`
+        self.set_counts: Counter[str] | None = None  # how often it has opened which job set
         self._unawaited_sends: dict[object, Coroutine[Any, Any, Any]] = {}  # sends that are not awaited yet
         self._running_count = 0  # sends that have begun and not ended
         self._has_returned = False  # later sends belong to tasks that the handler has started, and may never end

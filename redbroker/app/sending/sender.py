@@ -55,6 +55,7 @@ class JobQueue(Protocol):
     """The part of `Queue` that a sent job uses."""
 
     def result_type(self, function: str) -> Any: ...
+    def _decode_arguments(self, function: str, value: bytes) -> dict[str, Any] | None: ...
 
 
 class Sender:

@@ -1,23 +1,22 @@
 -- add_set_members: adds members to an open or running job set, unless it has their tokens already.
 --
 -- It returns the number of each member that is not sent to its queue yet, and 0 for the others. It returns -1 for one
--- that is too late, because all members have ended.
+-- that is too late, because all members have ended or the set is gone.
 --
 -- KEYS     state sets set_members set_times schedules
 -- ARGV     id
 -- REST     token member
 -- RETURNS  number...
--- ERRORS   INVALID_RECORD_STATE
 -- USES     clock job_sets
 
 local TOO_LATE = -1
 
 local set = load_set(sets, id)
-if not set or set.state == 'deleted' then return reject_missing_set() end
-local has_ended = set.state == 'finished' or is_complete(set)
+local is_gone = not set or set.state == 'deleted'
+local has_ended = is_gone or set.state == 'finished' or is_complete(set)
 
 local function add_member(token, member)
-  local number = redis.call('HGET', sets, id .. '#' .. token)
+  local number = not is_gone and redis.call('HGET', sets, id .. '#' .. token)
   if number then
     return redis.call('ZSCORE', set_members, member_entry(id, UNSENT, number)) and tonumber(number) or 0
   end
@@ -31,6 +30,7 @@ end
 
 local numbers = {}
 for i = REST, #ARGV, 2 do numbers[#numbers + 1] = add_member(ARGV[i], ARGV[i + 1]) end
+if is_gone then return numbers end
 store_set(sets, id, set)
 if set.state == 'open' then set_due(set_times, id, clock() + OPEN_MS) end
 return numbers

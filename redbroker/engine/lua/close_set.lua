@@ -7,10 +7,15 @@
 -- ARGV     id total:int
 -- RETURNS  id
 -- ERRORS   INVALID_RECORD_STATE
--- USES     clock job_sets write_for_wait
+-- USES     reject clock job_sets write_for_wait
 
 local DISCARD = -1
 local REPEATED_MS = 120000 -- for so long, a repeated call finds a discarded duplicate
+
+local function reject_missing_set()
+  return reject('INVALID_RECORD_STATE', 'the job set is gone: it was cancelled while it was open, it had no new job for '
+    .. 'a day, or Redis has lost its data; fix: create it again')
+end
 
 write_for_wait(sets)
 local set = load_set(sets, id)

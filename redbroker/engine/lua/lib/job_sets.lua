@@ -15,7 +15,7 @@
 -- `set_members` has "<id><UNSENT or SENT><number, 10 digits>" for each member that has not ended, all with the score 0.
 -- `set_times` has the ids, scored by the time when a running set is checked next, or when another one is deleted.
 --
--- USES     reject share_ranges
+-- USES     share_ranges
 local UNSENT, SENT = '0', '1'
 local OPEN_MS = 86400000 -- an open set is deleted after so long without a new member
 local CHECK_MS_MIN, CHECK_MS_MAX = 5000, 60000
@@ -74,9 +74,4 @@ local function discard_set(sets, set_times, id, set)
   store_set(sets, id, set)
   free_name(sets, id, set.creator)
   set_due(set_times, id, 0)
-end
-
-local function reject_missing_set()
-  return reject('INVALID_RECORD_STATE', 'the job set is gone: it was cancelled while it was open, it had no new job for '
-    .. 'a day, or Redis has lost its data; fix: create it again')
 end
