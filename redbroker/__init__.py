@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from redbroker.app.app import RedBroker as RedBroker
     from redbroker.app.calls.context import Context as Context
     from redbroker.app.calls.log_fields import add_log_fields as add_log_fields
+    from redbroker.app.calls.soft_timeout import SoftTimeout as SoftTimeout
     from redbroker.app.declarations.typed_topic import TypedTopic as TypedTopic
     from redbroker.app.handlers.batch_context import BatchContext as BatchContext
     from redbroker.app.handlers.batch_context import BatchRecord as BatchRecord
@@ -94,6 +95,7 @@ HOMES = {
     "Stream": "redbroker.streams.declare.stream",
     "Table": "redbroker.streams.declare.table",
     "TopicPartition": "redbroker.base.types",
+    "SoftTimeout": "redbroker.app.calls.soft_timeout",
     "TryAgain": "redbroker.app.jobs.job",
     "TypedTopic": "redbroker.app.declarations.typed_topic",
     "WindowedKey": "redbroker.streams.state.values.windowed_key",

@@ -28,6 +28,7 @@ from redbroker.app.calls.django_connections import call_with_connections, close_
 from redbroker.app.calls.hooks import Hook, enter_hooks, enter_sync_hooks
 from redbroker.app.calls.permit import START_PERMIT, wait_for_fresh_permit
 from redbroker.app.calls.threads import Threads
+from redbroker.app.calls.timed_out_calls import HANDLER_FIX
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall, InboxCounts
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.base.callables import (
@@ -134,6 +135,10 @@ class Handler:
         self._threads = threads or Threads()
         self._in_child = in_child
         self._counts = counts
+        self.soft_limit: Callable[[], contextlib.AbstractContextManager[None]] | None = None
+        """Returns the block around a synchronous function that enforces its `soft_timeout_s`."""
+        self.timeout_fix: str | None = HANDLER_FIX
+        """The advice for a call that still runs in its thread after `timeout_s`. With None, that is not reported."""
 
     def can_stop(self, task: asyncio.Task[Any]) -> bool:
         """Return whether cancelling `task` would stop the call of the function that it runs now.
@@ -168,6 +173,8 @@ class Handler:
                 return result
         except BaseException as error:
             release_after_attempt(error)
+            if call.limit and call.limit.expired() and self.timeout_fix:
+                self._threads.timed_out_calls.note_timeout(call, self.name, self.timeout_fix)
             if isinstance(error, TimeoutError) and call.limit and call.limit.expired():
                 raise self._build_timeout_error(error.__context__) from None
             if isinstance(error, Exception | KeyboardInterrupt):
@@ -201,7 +208,7 @@ class Handler:
         if self._threads.late_call_count >= LATE_CALLS_MAX:
             raise RuntimeError(
                 f"{self._threads.late_call_count} calls of {self.name} still run after timeout_s, and threads cannot"
-                " be cancelled. Fix: set a timeout in the client that the handler waits for."
+                f" be cancelled. Fix: {self.timeout_fix or HANDLER_FIX}."
             )
 
     # --- inside --------------------------------------------------------------------------------------------------
@@ -219,7 +226,9 @@ class Handler:
             result = await self._function(*args, **kwargs)
             return await self._finish_returned_work(result) if type(result) in UNSTARTED_TYPES else result
         # A synchronous decorator can return the coroutine of an async function, which the event loop must await.
-        function_and_args = call_with_connections, self._call_sync, args, kwargs, context
+        function_and_args: tuple[Any, ...] = call_with_connections, self._call_sync, args, kwargs, context
+        if self._timeout_s:
+            function_and_args = self._threads.timed_out_calls.run, CURRENT_CALL.get(), *function_and_args
         if self._sync_hooks:
             # The hooks must also surround that coroutine, so their thread waits while the event loop runs it.
             return await self._threads.run_with_loop(self._await_in_loop, *function_and_args)
@@ -307,8 +316,12 @@ class Handler:
         """
         hooks = enter_sync_hooks(self._sync_hooks, context) if self._sync_hooks else contextlib.nullcontext()
         with hooks:
-            result = self._function(*args, **kwargs)
-            return finish(result) if is_unstarted_work(result) else result
+            if self.soft_limit is None:  # this saves a context manager for each call without the option
+                result = self._function(*args, **kwargs)
+                return finish(result) if is_unstarted_work(result) else result
+            with self.soft_limit():
+                result = self._function(*args, **kwargs)
+                return finish(result) if is_unstarted_work(result) else result
 
     def _bind_value_and_context(self, *value_and_context: Any) -> tuple[list[Any], dict[str, Any]]:
         """Return the `args` and `kwargs` that pass the value and the context as the function expects them.

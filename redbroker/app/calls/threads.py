@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Protocol, TypeVar
 
+from redbroker.app.calls.timed_out_calls import TimedOutCalls
 from redbroker.base.python_internals import lacks_executor
 from redbroker.base.tracebacks import release_frames
 from redbroker.client.errors import to_ordinary_exception
@@ -66,6 +67,7 @@ class Threads:
         self._calls: queue.SimpleQueue[QueuedCall | None] = queue.SimpleQueue()
         self._thread_count = 0
         self._idle_count = 0
+        self.timed_out_calls = TimedOutCalls()
         self.late_call_count = 0
         """Calls that still run although the task that waited for them was cancelled."""
 

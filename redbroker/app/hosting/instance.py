@@ -12,6 +12,7 @@ import asyncio
 import contextlib
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
@@ -28,6 +29,7 @@ from redbroker.app.hosting.service_counters import ServiceCounters
 from redbroker.app.hosting.stalls import StallWatch
 from redbroker.app.hosting.storage_outage import StorageOutage
 from redbroker.app.hosting.waiting_health import describe_waiting_runners
+from redbroker.app.jobs.lent_slots import Demand
 from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.runner import QueueRunner
 from redbroker.app.outbox.relay import Relay
@@ -521,6 +523,7 @@ class Instance:
                 create_database_probe=declared.create_database_probe,
             )
             factories.append(make_runner)
+        demands = defaultdict[str, Demand](Demand)
         for queue, worker in self._workers:
             make_queue_runner = partial(
                 QueueRunner,
@@ -530,6 +533,7 @@ class Instance:
                 sender=sender,
                 hooks=declared.hooks.job,
                 processes=self._processes,
+                demands=demands,
                 create_database_probe=declared.create_database_probe,
             )
             factories.append(make_queue_runner)

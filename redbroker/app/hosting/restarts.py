@@ -43,9 +43,10 @@ class RestartableRunner:
         self.failure: Exception | None = None
         self.watch = StallWatch(self.runner.name, self._list_due_steps, storage_outage)
         self._earlier_reruns = Counter[RerunCause]()
+        self._hanging_pools = list[Threads]()
 
     def health(self) -> dict[str, Any]:
-        """Return the health of the runner, with its stalls and reruns.
+        """Return the health of the runner, with its stalls, its reruns, and the timed-out calls that still run.
 
         While it is stalled or has failed, its lag is unknown, and is never reported as 0. Nor is it 0 while work
         waits for an outage, even if all of that work has been fetched.
@@ -62,6 +63,10 @@ class RestartableRunner:
         reruns = self._earlier_reruns + self.runner.count_reruns()
         health["stalls"] = [stall._asdict() for stall in stalls]
         health["reruns"] = {cause: reruns[cause] for cause in RERUN_CAUSES}
+        if self.runner.threads is not None:
+            health["timed_out_calls"] = []
+            for pool in dict.fromkeys([*self._hanging_pools, self.runner.threads]):
+                health["timed_out_calls"] += pool.timed_out_calls.describe()
         return health
 
     def _list_due_steps(self) -> list[DueStep]:
@@ -81,7 +86,6 @@ class RestartableRunner:
         task = asyncio.current_task()
         now_s = asyncio.get_running_loop().time
         backoff = Backoff(BACKOFF_S, BACKOFF_S_MAX)
-        hanging_pools = list[Threads]()
         tracebacks = LoggedTracebacks()
         while True:
             began_s = now_s()
@@ -90,11 +94,11 @@ class RestartableRunner:
                 return await self.runner.run()
             except Exception as error:
                 # Keep the thread pools of failed runners that still have calls running past their time limit.
-                hanging_pools = [
-                    pool for pool in (*hanging_pools, self.runner.threads) if pool and pool.late_call_count
+                self._hanging_pools = [
+                    pool for pool in (*self._hanging_pools, self.runner.threads) if pool and pool.late_call_count
                 ]
                 is_cancelled = task is not None and task.cancelling()
-                if is_cancelled or sum(pool.late_call_count for pool in hanging_pools) >= LATE_CALLS_MAX:
+                if is_cancelled or sum(pool.late_call_count for pool in self._hanging_pools) >= LATE_CALLS_MAX:
                     raise
                 if now_s() - began_s > BACKOFF_S_MAX:  # it has worked for long, so begin with a short delay again
                     backoff.failures = 0

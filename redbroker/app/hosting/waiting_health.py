@@ -34,7 +34,7 @@ def _describe_runner() -> dict[str, Any]:
 def _describe_calls() -> dict[str, Any]:
     """Return the keys that subscriptions and queues share."""
     counts = dict.fromkeys(("partitions", "handled", "retried", "dead", "inbox_skipped", "outages"), 0)
-    return {**_describe_runner(), **counts, "outage": None}
+    return {**_describe_runner(), **counts, "outage": None, "timed_out_calls": []}
 
 
 def _describe_subscription(topic: str, group: str, waited_s: float) -> dict[str, Any]:
@@ -59,6 +59,7 @@ def _describe_queue(queue: str, waited_s: float) -> dict[str, Any]:
         "waiting": 1,
         "oldest_waiting_s": waited_s,
         "running": 0,
+        "awaiting_results": 0,
         "oldest_running_s": 0.0,
         "at_limit": False,
         "expired": 0,

@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
+from redbroker.app.calls.soft_timeout import parse_soft_timeout_s
 from redbroker.app.jobs.checked_options import warn_of_timetable
 from redbroker.app.jobs.function import FunctionQueue, JobFunction
 from redbroker.app.jobs.job import Job, parse_result_keep_ms
@@ -122,6 +123,7 @@ class FunctionDeclaration:
         tz: str = "UTC",
         skip_if_busy: bool = False,
         own_process: bool = False,
+        soft_timeout_s: Duration | None = None,
         supplied: Collection[str] = (),
         rate: str | None = None,
         max_running: int | None = None,
@@ -143,6 +145,7 @@ class FunctionDeclaration:
         tz: str = "UTC",
         skip_if_busy: bool = False,
         own_process: bool = False,
+        soft_timeout_s: Duration | None = None,
         supplied: Collection[str] = (),
         rate: str | None = None,
         max_running: int | None = None,
@@ -170,6 +173,7 @@ class FunctionDeclaration:
                      status and no result: `result` applies only to those that you send
         skip_if_busy  with `every`: send no job while the previous one is unfinished
         own_process  run a synchronous function in child processes, which a cancellation kills
+        soft_timeout_s  with `own_process`: after this time, the function gets `SoftTimeout`, and can clean up
         supplied     the names of parameters that a decorator of the function fills. They are not part of a job
         rate         how many of its attempts may start within any span of this length, in all processes together, such
                      as "5/s" or "10/5m". The limits of the queue apply, too
@@ -221,6 +225,7 @@ class FunctionDeclaration:
                 timeout_s=parse_time_limit_s(timeout_s),
                 signature=signature,
                 own_process=own_process,
+                soft_timeout_s=parse_soft_timeout_s(soft_timeout_s),
                 has_result=bool(result),
                 limit=limit,
                 key=None if key is None else KeyTemplate(key, signature),

@@ -1,7 +1,7 @@
 """Runs the jobs that this process has locked, each in a task, and at most `concurrency` of them at once.
 
 The others wait in memory. If they wait for too long, they are returned to the queue, so that other processes can start
-them. A job that is returned loses no attempt.
+them. A job that is returned loses no attempt. A job that waits for a result lends its slot: see `lent_slots.py`.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.app.calls.permit import START_PERMIT, Permit
+from redbroker.app.calls.result_waits import IN_LENT_SLOT, ON_RESULT_WAIT
 from redbroker.app.calls.threads import HELD_BY_THREADS
 from redbroker.app.jobs.locked_partition import TOPIC_DELETED_CODES, LockedJob
 from redbroker.base.background import TaskSet
@@ -28,8 +29,10 @@ if TYPE_CHECKING:
     from redbroker.app.calls.supervisor import Supervisor
     from redbroker.app.jobs.job_outages import JobOutages
     from redbroker.app.jobs.job_processor import JobProcessor
+    from redbroker.app.jobs.lent_slots import LentSlots
     from redbroker.app.jobs.limiter import Limiter
     from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.jobs.search_pace import SearchPace
     from redbroker.app.jobs.worker import Worker
     from redbroker.jobs.store import QueueStore
 
@@ -70,6 +73,8 @@ class JobExecutor:
         store: QueueStore,
         *,
         jobs: HeldJobs,
+        lent_slots: LentSlots,
+        search_pace: SearchPace,
         chain: Chain,
         processor: JobProcessor,
         supervisor: Supervisor,
@@ -90,6 +95,8 @@ class JobExecutor:
         self._loop = asyncio.get_running_loop()
         self._return_timer: asyncio.TimerHandle | None = None
         self.jobs = jobs
+        self.lent_slots = lent_slots
+        self.search_pace = search_pace
         self.concurrency = worker.concurrency
         self.ended_count = 0
         """The number of jobs whose task has ended."""
@@ -126,8 +133,42 @@ class JobExecutor:
                 running.add(job)
                 job.since_s = now_s
                 job.task = create_task(self._run_job(job), context=self._context.copy())
+        if self.lent_slots.waits:
+            self._fill_lent_slots()
         if waiting and self._return_timer is None:
             self._return_timer = self._loop.call_later(WAIT_S_MAX, self._return_overdue_jobs)
+
+    def offer_lent_slots(self) -> None:
+        """Fill the lent slots with jobs that wait here, and let the fetcher search for more."""
+        self._fill_lent_slots()
+        self.search_pace.delay_s = 0.0
+        self.has_room.set()
+
+    def _fill_lent_slots(self) -> None:
+        """Start jobs that may be awaited in the lent slots. Return the jobs ahead of them to the queue."""
+        slots = self.lent_slots
+        outages = self._outages
+        for turn in list(outages.turns):
+            if slots.count_free() and turn.job.is_locked and slots.may_borrow(turn.job):
+                outages.turns.remove(turn)
+                self._start_in_lent_slot(turn.job, turn.permit)
+        while self.jobs.waiting and slots.count_free():
+            job = self.jobs.waiting.popleft()
+            if not job.is_locked:
+                continue
+            if not slots.may_borrow(job):
+                job.finish("return")
+                self.search_pace.note_returned(job.record)
+            elif not outages.closed or outages.admit(job, self._processor.find_function(job.record)):
+                self._start_in_lent_slot(job)
+
+    def _start_in_lent_slot(self, job: LockedJob, permit: Permit | None = None) -> None:
+        self.search_pace.note_found()
+        context = self._context.copy()
+        context.run(IN_LENT_SLOT.set, True)
+        self.jobs.running.add(job)
+        job.since_s = self._loop.time()
+        job.task = self._loop.create_task(self._run_job(job, permit), context=context)
 
     def _start_turns(self) -> None:
         """Run held jobs again that have their turn, until `concurrency` jobs run."""
@@ -145,6 +186,7 @@ class JobExecutor:
     def _use_outage_change(self) -> None:
         """Start the held jobs that have their turn, and let the fetcher check whether it may lock more."""
         self._start_turns()
+        self._fill_lent_slots()
         self.has_room.set()
 
     async def _run_job(self, job: LockedJob, permit: Permit | None = None) -> None:
@@ -153,6 +195,8 @@ class JobExecutor:
         A job that was held for an outage brings its `permit`. An unexpected error stops the runner.
         """
         process = self._processor.process
+        lent_slots = self.lent_slots
+        ON_RESULT_WAIT.set(partial(lent_slots.report, job))
         record = job.record
         try:
             has_expired = record.headers and self._processor.has_expired(job)
@@ -188,11 +232,13 @@ class JobExecutor:
             jobs = self.jobs
             jobs.running.discard(job)
             self.ended_count += 1
+            if job in lent_slots.waits:
+                lent_slots.forget(job)
             if job in self._outages.held:
                 self._outages.note_ended(job)
             if jobs.waiting or self._outages.turns:
                 self.start_waiting_jobs()
-            if len(jobs.running) + len(jobs.waiting) <= self.refill_threshold:
+            if len(jobs.running) + len(jobs.waiting) <= self.refill_threshold or lent_slots.waits:
                 self.has_room.set()
 
     async def _begin_unique(self, job: LockedJob) -> bool:

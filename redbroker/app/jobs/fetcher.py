@@ -159,6 +159,9 @@ class JobFetcher:
             if self._locks.is_catching_up:
                 await asyncio.sleep(SEND_INTERVAL_S)
                 continue
+            if self._can_search():
+                await self._search()
+                continue
             # With Apache Kafka, nothing is prefetched: there, a job that is returned has had an attempt.
             if not self._store.has_only_kafka_apis:
                 prefetch.update(executor.ended_count, self._now_s())
@@ -185,6 +188,27 @@ class JobFetcher:
             elif not is_stopping():
                 await self._wakeup.wait(self.reader.wait(self._membership.partitions, READ_WAIT_S))
 
+    def _can_search(self) -> bool:
+        """Return whether a lent slot is free, and nothing else keeps jobs from starting."""
+        if not self._executor.lent_slots.count_free() or self._is_paused or self._holds_suspect_job():
+            return False
+        return self._outages.count_lockable(1) > 0 and (self._limiter is None or self._limiter.count_lockable(1) > 0)
+
+    async def _search(self) -> None:
+        """Lock jobs once for the lent slots, and wait until the next read is due, or a job waits or ends."""
+        executor = self._executor
+        pace = executor.search_pace
+        executor.has_room.clear()
+        self._has_room = True
+        max_jobs = executor.lent_slots.count_free() + pace.extra_jobs
+        async with self._read_lock:
+            with self._locks.reading():
+                await self._lock_jobs(max_jobs, is_search=True)
+        pace.end_read()
+        with contextlib.suppress(TimeoutError):
+            async with timeout(pace.delay_s):
+                await executor.has_room.wait()
+
     def wake(self) -> None:
         """End the wait for new jobs, so that `run` checks its conditions again."""
         self._wakeup.wake()
@@ -209,10 +233,12 @@ class JobFetcher:
         """Return whether this process has an unfinished job that may kill it. Meanwhile, it locks no other jobs.
 
         A job is suspect if its previous lock expired, as when its process dies, and this attempt can be its last. One
-        that is held for an outage has run without harm.
+        that is held for an outage has run without harm, and one that waits for a result may need other jobs.
         """
         job = self._suspect_job
-        return job is not None and job.is_locked and job not in self._outages.held
+        if job is None or not job.is_locked:
+            return False
+        return job not in self._outages.held and not self._executor.lent_slots.is_lender(job)
 
     async def _wait_for_room(self) -> None:
         """Wait until jobs have finished, or a limit has room. Meanwhile, count the waiting jobs for `health`."""
@@ -227,7 +253,7 @@ class JobFetcher:
                 with contextlib.suppress(KafkaError):
                     await self.reader.refresh_backlog(self._membership.partitions)
 
-    async def _lock_jobs(self, max_jobs: int) -> bool:
+    async def _lock_jobs(self, max_jobs: int, *, is_search: bool = False) -> bool:
         """Lock up to `max_jobs` jobs, and start them. Return whether the caller should read again at once.
 
         It should if jobs were locked, and also after a failed read, for which this method sleeps first. Raises
@@ -244,7 +270,7 @@ class JobFetcher:
         put_back_count = self._processor.unknown_job_count + self._outages.count_put_back()
         self._set_in_flight_max(self._locks.limits.in_flight_max + put_back_count)
         for level in self._priority_order.choose_order():
-            partitions = self._prepare_read(level, puts_jobs_back=put_back_count > 0 or is_parking)
+            partitions = self._prepare_read(level, puts_jobs_back=put_back_count > 0 or is_parking or is_search)
             read_began_s = self._clock.now_s()
             deliveries = await self.reader.read(partitions, max_records=max_jobs - locked_count, max_bytes=READ_BYTES)
             self._note_read_errors(partitions, deliveries)

@@ -24,6 +24,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.outage_rule import EARLY_CALL, Call
 from redbroker.app.calls.processes.template import TemplateError
+from redbroker.app.calls.soft_timeout import limit_test_thread
+from redbroker.app.calls.timed_out_calls import JOB_FIX
 from redbroker.app.jobs.attempt import Attempt, CanStop, RunningAttempts
 from redbroker.app.jobs.endings import JobEndings
 from redbroker.app.jobs.job import Job, TryAgain
@@ -125,6 +127,10 @@ class JobProcessor:
         for name, target in worker.targets.items():
             in_child = processes.functions.get((queue.name, name))
             handler = chain.create_handler(target.function, target.timeout_s, Job, target.signature, in_child)
+            handler.timeout_fix = None if target.own_process else JOB_FIX
+            if target.soft_timeout_s is not None and in_child is None:  # in a test, a thread replaces the child
+                loop = asyncio.get_running_loop()
+                handler.soft_limit = functools.partial(limit_test_thread, target.soft_timeout_s, sender.clock, loop)
             encode: Callable[[Any], bytes]
             if in_child:
                 encode = bytes  # the child has encoded the result

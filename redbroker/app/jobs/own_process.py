@@ -19,6 +19,7 @@ from redbroker.app.calls.hooks import Hook, Hooks, enter_sync_hooks
 from redbroker.app.calls.processes.child import Child, ProcessDiedError
 from redbroker.app.calls.processes.pool import Processes
 from redbroker.app.calls.processes.sends import track_child_sends
+from redbroker.app.calls.processes.soft_limit import limit_child_call
 from redbroker.app.calls.processes.template import Template, TemplateError
 from redbroker.app.calls.processes.variables import Variables
 from redbroker.app.jobs.job import Job
@@ -58,6 +59,8 @@ class ChildFunction:
         self._name = name
         self._signature = target.signature
         self._handler = Handler(target.function, kind=Job, signature=target.signature, hooks=hooks)
+        if target.soft_timeout_s is not None:
+            self._handler.soft_limit = functools.partial(limit_child_call, target.soft_timeout_s)
         self._result_type = find_result_type(target.function)
 
     def __call__(

@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, cast
 
 from typing_extensions import TypeVar
 
+from redbroker.app.calls.soft_timeout import parse_soft_timeout_s
 from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.blocking_queue import BlockingQueue
 from redbroker.app.jobs.checked_options import (
@@ -155,6 +156,7 @@ class Queue(Generic[V]):
         timeout_s: Duration | None = None,
         drain_s: Duration = DRAIN_S,
         own_process: bool = False,
+        soft_timeout_s: Duration | None = None,
     ) -> Any:
         """Register the function that runs all jobs of this queue. Use it as a decorator, with or without arguments.
 
@@ -171,6 +173,7 @@ class Queue(Generic[V]):
         drain_s      time limit for running jobs when the app stops. Then they are cancelled, and another process runs
                      them again
         own_process  run a synchronous function in child processes, which a cancellation kills
+        soft_timeout_s  with `own_process`: after this time, the function gets `SoftTimeout`, and can clean up
 
         Raises TypeError if the function cannot be called with the values of this queue, ValueError if an argument is
         wrong or the queue has a worker or functions already, and RuntimeError if the app is running.
@@ -202,7 +205,13 @@ class Queue(Generic[V]):
                     f"concurrency and drain_s of queue {self.name!r} are for its functions. Fix: write them into"
                     " @queue.worker(…)."
                 )
-            target = Target(function, self.options.retry, parse_time_limit_s(timeout_s), own_process=own_process)
+            target = Target(
+                function,
+                self.options.retry,
+                parse_time_limit_s(timeout_s),
+                own_process=own_process,
+                soft_timeout_s=parse_soft_timeout_s(soft_timeout_s),
+            )
             worker = Worker(concurrency, to_seconds("drain_s", drain_s), {ONLY: target})
             worker.check_annotation(self.options.value_type)
             self._register(worker)

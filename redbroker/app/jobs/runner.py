@@ -14,7 +14,7 @@ import asyncio
 import contextlib
 import functools
 import logging
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -28,6 +28,7 @@ from redbroker.app.jobs.fetcher import JobFetcher
 from redbroker.app.jobs.finished_jobs import FinishedJobs
 from redbroker.app.jobs.job_outages import JobOutages
 from redbroker.app.jobs.job_processor import JobProcessor
+from redbroker.app.jobs.lent_slots import Demand, LentSlots
 from redbroker.app.jobs.limiter import Limiter
 from redbroker.app.jobs.locks import JobLocks
 from redbroker.app.jobs.membership import ShareMembership
@@ -35,6 +36,7 @@ from redbroker.app.jobs.parked_jobs import RemovedLimits
 from redbroker.app.jobs.records import BatchDecoder
 from redbroker.app.jobs.reporter import LimitReporter, Reporter
 from redbroker.app.jobs.scheduler import Scheduler
+from redbroker.app.jobs.search_pace import SearchPace
 from redbroker.app.jobs.stores import get_queue_store
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -76,6 +78,7 @@ class QueueRunner(Runner):
         sender: Sender,
         hooks: Sequence[Hook],
         processes: OwnProcesses,
+        demands: defaultdict[str, Demand],
         create_database_probe: Callable[[], DatabaseProbe | None],
     ) -> None:
         super().__init__()
@@ -173,11 +176,23 @@ class QueueRunner(Runner):
                 functions=unlimited_functions,
                 keyless_functions=keyless_functions,
             )
-        self._executor = JobExecutor(
+        self._lent_slots = LentSlots(
+            queue,
+            worker,
+            demands,
+            running=self._jobs.running,
+            counts=self._chain.counts,
+            find_function=processor.find_function,
+            is_at_limit=lambda: self._limiter is not None and self._limiter.is_at_limit,
+            on_new_wait=lambda: self._executor.offer_lent_slots(),
+        )
+        self._executor: JobExecutor = JobExecutor(
             queue,
             worker,
             store,
             jobs=self._jobs,
+            lent_slots=self._lent_slots,
+            search_pace=SearchPace(clock),
             chain=self._chain,
             processor=processor,
             supervisor=self._supervisor,
@@ -245,6 +260,7 @@ class QueueRunner(Runner):
             "waiting": len(jobs.waiting) + self._job_outages.count_waiting() + reader.unread,
             "oldest_waiting_s": oldest_waiting_s,
             "running": len(jobs.running),
+            "awaiting_results": self._lent_slots.lender_count,
             "oldest_running_s": round(self._executor.longest_running_s, 3),
             "at_limit": self._limiter is not None and self._limiter.is_at_limit,
             "handled": counts.handled,
@@ -275,6 +291,7 @@ class QueueRunner(Runner):
     def list_due_steps(self) -> list[DueStep]:
         """Return the heartbeats, reads, acknowledgements and scheduled sends that should succeed now."""
         due_steps = self._membership.list_due_steps() + self._fetcher.list_due_steps()
+        due_steps += self._lent_slots.list_due_steps()
         for locked_partition in self._locks.partitions:
             due_steps += locked_partition.list_due_steps()
         for scheduler in self._schedulers:

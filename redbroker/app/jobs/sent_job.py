@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple
 
 from typing_extensions import TypeVar
 
+from redbroker.app.calls.result_waits import report_result_wait
 from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.duplicates import parse_first_id
 from redbroker.app.jobs.job_results import JobError, decode_result, has_succeeded
@@ -273,7 +274,7 @@ class SentJob(Generic[R]):
         """Return the encoded result of the job to which this id leads, or None after `timeout_s`."""
         now_s = asyncio.get_running_loop().time
         end_s = now_s() + timeout_s
-        stored_result = await self._store.wait_for_result(self.id, timeout_s, self._find_final_error)
+        stored_result = await self._wait_for_own_result(timeout_s)
         if stored_result is not None and not self._is_function_checked:
             await self._load_and_check_function()
         if parse_first_id(stored_result) is None:
@@ -283,7 +284,12 @@ class SentJob(Generic[R]):
             raise JobError(NO_SUCH_JOB)
         if job.state.value is not None:
             return job.state.value
-        return await first._store.wait_for_result(first.id, max(0.0, end_s - now_s()), first._find_final_error)
+        return await first._wait_for_own_result(max(0.0, end_s - now_s()))
+
+    async def _wait_for_own_result(self, timeout_s: float) -> bytes | None:
+        """Return the result that is stored under this id, or None after `timeout_s`. A calling job lends its slot."""
+        wait = self._store.wait_for_result(self.id, timeout_s, self._find_final_error)
+        return await report_result_wait(self._queue, self.id, wait)
 
     async def _load_and_check_function(self) -> None:
         """Read the state of a duplicate's earlier job for `_check_function`. A failure must not cost the result."""
@@ -471,7 +477,9 @@ class BlockingSentJob(Generic[R]):
         """
         end_s = time.monotonic() + parse_wait_s("timeout_s", timeout_s)
         self._job._prepare_blocking_call()
-        return self._sender.calls.run(lambda: self._job.result(end_s - time.monotonic()), only_reads=True)
+        return self._sender.calls.run(
+            lambda: self._job.result(end_s - time.monotonic()), only_reads=True, needs_jobs=True
+        )
 
     def status(self) -> JobStatus | None:
         """Return the state of the job with its progress and result, or None if there is no such job (any more).

@@ -30,7 +30,7 @@ ONLY = ""
 class Target:
     """A function for jobs, and how it is called. Raises TypeError if it cannot be called in this way.
 
-    timeout_s     the time limit of an attempt, or None
+    timeout_s     the time limit of an attempt, or None. After `soft_timeout_s`, the function gets SoftTimeout
     signature     None for the function of `@queue.worker`, which is called with the value of the job
     own_process   whether it runs in child processes
     has_result    whether it was declared with `result=`
@@ -45,6 +45,7 @@ class Target:
     own_process: bool = False
     has_result: bool = False
     limit: Limit = NO_LIMIT
+    soft_timeout_s: float | None = None
     key: KeyTemplate | None = None
 
     def __post_init__(self) -> None:
@@ -53,10 +54,30 @@ class Target:
             raise TypeError(f"own_process = {self.own_process!r} is wrong: True or False. `concurrency` is the number.")
         # This raises TypeError if the function cannot be called.
         handler = Handler(self.function, kind=Job, signature=self.signature)
+        self._check_soft_timeout(handler)
         if self.own_process and handler.is_async:
             raise TypeError(
                 f"{handler.name} is async, but own_process=True is for synchronous functions. Fix: remove"
                 " own_process=True, or write `def` and call asyncio.run(…) in it."
+            )
+
+    def _check_soft_timeout(self, handler: Handler) -> None:
+        """Raise TypeError or ValueError if the function could not get the SoftTimeout that it asks for."""
+        if self.soft_timeout_s is None:
+            return
+        if handler.is_async:
+            raise TypeError(
+                f"{handler.name} is async, but soft_timeout_s is for synchronous functions. Fix: use timeout_s, which"
+                " cancels an async function, and clean up in `finally`."
+            )
+        if not self.own_process:
+            raise ValueError(
+                f"{handler.name} runs in a thread, which soft_timeout_s cannot interrupt. Fix: add own_process=True."
+            )
+        if self.timeout_s is not None and self.timeout_s <= self.soft_timeout_s:
+            raise ValueError(
+                f"soft_timeout_s ({self.soft_timeout_s:g}) leaves no time to clean up before timeout_s"
+                f" ({self.timeout_s:g}). Fix: make timeout_s longer. Both count from the start of the attempt."
             )
 
 

@@ -46,6 +46,8 @@ AROUND_BLOCKING_CALL: contextvars.ContextVar[Callable[[], AbstractContextManager
     "redbroker_around_blocking_call", default=nullcontext
 )
 """Encloses each `AppLoop.run`, in the caller's thread. With it, a handler with `inbox=` stores its sends there."""
+RUN_TEST_JOBS = contextvars.ContextVar[Callable[[Future[Any]], None] | None]("redbroker_run_test_jobs", default=None)
+"""Within the functions that `with app.test()` runs: lets the test's thread run further ones until a future is done."""
 NOT_RUNNING = (
     "The app is not running, so it cannot send. Fix: start it with `async with app`, `app.run()` or `app.lifespan`, or"
     " call `.blocking.send(…)`, which needs none of them."
@@ -228,11 +230,15 @@ class AppLoop:
 
     # --- called by other threads ---------------------------------------------------------------------------------
 
-    def run(self, work: Callable[[], Coroutine[Any, Any, T]], *, only_reads: bool = False) -> T:
+    def run(
+        self, work: Callable[[], Coroutine[Any, Any, T]], *, only_reads: bool = False, needs_jobs: bool = False
+    ) -> T:
         """Run a call in the event loop of the app, block until it ends, and return its result.
 
         If the app does not run, this starts it in a thread. If it stops during the call, this raises `StoppedError`,
         unless the call `only_reads`: then it begins again when the app has started.
+
+        `needs_jobs` says that the call waits for a job, which in a test may need this very thread.
         """
         check_fork()
         around_blocking_call = AROUND_BLOCKING_CALL.get()
@@ -240,6 +246,8 @@ class AppLoop:
             try:
                 with around_blocking_call():
                     result, begun = self._submit_when_running(work, only_reads=only_reads)
+                    if needs_jobs and (run_test_jobs := RUN_TEST_JOBS.get()):
+                        run_test_jobs(result)
                     return self._wait_for_result(result, begun)
             except StoppedError:
                 if not only_reads:

@@ -15,13 +15,16 @@ import contextlib
 import contextvars
 import functools
 import queue
+import threading
 from collections.abc import Callable, Coroutine, Iterator, Sequence
+from concurrent.futures import Future
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from anyio.from_thread import start_blocking_portal
 
 from redbroker.app.calls.threads import TEST_THREAD
+from redbroker.app.sending.app_loop import RUN_TEST_JOBS
 from redbroker.base.background import get_running_loop_or_none
 
 if TYPE_CHECKING:
@@ -78,6 +81,8 @@ class BlockingAppTest:
         self._functions: queue.SimpleQueue[Callable[[], object] | None] = queue.SimpleQueue()
         self._context = contextvars.copy_context()
         self._context.run(TEST_THREAD.set, self._functions.put)
+        self._context.run(RUN_TEST_JOBS.set, self._run_functions_until)
+        self._thread_id = threading.get_ident()
         with contextlib.ExitStack() as stack:
             self._portal = stack.enter_context(start_blocking_portal())
             self._run_with_jobs(test.__aenter__)
@@ -184,10 +189,18 @@ class BlockingAppTest:
             return await work()
 
         result = self._context.copy().run(self._portal.start_task_soon, call)
+        if runs_functions:
+            self._thread_id = threading.get_ident()
+            self._run_functions_until(result)
+        return result.result()
+
+    def _run_functions_until(self, result: Future[Any]) -> None:
+        """Run the app's synchronous handlers and jobs until `result` is done, if this is the thread of the test."""
+        if threading.get_ident() != self._thread_id:
+            return
         # None wakes the loop below when the call has ended.
         result.add_done_callback(lambda _: self._functions.put(None))
-        while runs_functions and not result.done():
+        while not result.done():
             function = self._functions.get()
             if function is not None:
                 function()
-        return result.result()

@@ -17,7 +17,9 @@ from redbroker.app.calls.processes.forking import describe_exit
 from redbroker.app.calls.processes.logs import emit_in_app
 from redbroker.app.calls.processes.messages import Message, encode, receive
 from redbroker.app.calls.processes.programs import kill_with_programs
+from redbroker.app.calls.processes.soft_limit import interrupt_child
 from redbroker.app.calls.processes.template import Template, TemplateError
+from redbroker.app.calls.result_waits import ON_RESULT_WAIT
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.timeouts import timeout
@@ -51,6 +53,9 @@ class Child:
         self._is_idle = False
         self._has_ended = False
         self._is_logging = False
+        self._is_interrupted = False
+        self._soft_timer: asyncio.TimerHandle | None = None
+        self._call_count = 0
         self._template = template
         self._context = contextvars.copy_context()
         self._writer: asyncio.StreamWriter | None = None
@@ -91,6 +96,7 @@ class Child:
         # The function existed before the fork, so the child knows it by the same `id`.
         self._send("call", id(function), args, trace, log_fields())
         self._is_idle = False
+        self._call_count += 1
         self._on_progress = on_progress
         self._context = contextvars.copy_context()
         self._response = asyncio.get_running_loop().create_future()
@@ -125,13 +131,26 @@ class Child:
             raise
         finally:
             self._on_progress = None
+            if self._soft_timer is not None:
+                self._soft_timer.cancel()
         if not self._response.done():
             raise self.lifetime.result()
         kind, value, is_last = self._response.result()
-        self._is_idle = not is_last  # with `is_last`, the child asks to be ended, and takes no more calls
+        # With `is_last`, the child asks to be ended, and takes no more calls.
+        self._is_idle = not is_last and not self._is_interrupted
         if kind == "raised":
             raise rebuild(value)
         return value
+
+    def _interrupt(self) -> None:
+        """Make the running function raise SoftTimeout.
+
+        The child gets no further call. So neither a late signal nor a connection that was interrupted in the middle of
+        a request can harm another job.
+        """
+        if not self._has_ended:
+            self._is_interrupted = True
+            interrupt_child(self.pid)
 
     async def _kill(self) -> None:
         """Kill the child, and wait up to `KILL_S` for its end.
@@ -215,6 +234,13 @@ class Child:
             elif kind == "progress":
                 if self._on_progress is not None:
                     self._on_progress(content[0])
+            elif kind == "soft_limit":
+                self._soft_timer = asyncio.get_running_loop().call_later(content[0], self._interrupt)
+            elif kind == "result_wait":
+                call_number, *wait = content
+                report = self._context.get(ON_RESULT_WAIT)
+                if report is not None and call_number == self._call_count:  # a thread can outlive its call
+                    report(*wait)
             else:  # "returned" or "raised"
                 self._response.set_result(message)
         self._has_ended = True

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import contextvars
+import functools
 import logging
 import os
 import socket
@@ -18,6 +19,8 @@ from redbroker.app.calls.processes.inherited import flush_output
 from redbroker.app.calls.processes.logs import forward_to_app
 from redbroker.app.calls.processes.messages import read, send
 from redbroker.app.calls.processes.progress import Progress
+from redbroker.app.calls.processes.soft_limit import SOFT_LIMIT, SoftLimit
+from redbroker.app.calls.result_waits import ON_RESULT_WAIT
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.python_internals import run_exit_functions
 from redbroker.base.tracebacks import release_frames
@@ -73,12 +76,16 @@ def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket
     stream = calls.makefile("rb")
     pid = os.getpid()
     memory_limit = None
+    call_count = 0
     while message := read(stream):
         if message[0] != "call":
             return
         _, function_id, *call = message  # `call` has the arguments, the trace context and the log fields
         function = functions[function_id]
         progress = Progress(calls)
+        call_count += 1
+        SOFT_LIMIT.set(SoftLimit(calls))
+        ON_RESULT_WAIT.set(functools.partial(_send_result_wait, calls, pid, call_count))
         try:
             value = contextvars.copy_context().run(_call, function, progress, *call)
             kind = "returned"
@@ -98,6 +105,13 @@ def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket
             log.info("Child process %d has grown to %d MiB, so a new one replaces it.", pid, used_bytes >> 20)
         _respond(calls, kind, value, is_last=is_too_large)
         del message, call, value  # they may be large, and the next call may not come soon
+
+
+def _send_result_wait(calls: socket.socket, pid: int, call_number: int, *wait: str) -> None:
+    """Tell the app that a call begins or ends a wait for the result of a job."""
+    if os.getpid() == pid:  # if the job has forked again, only the child itself may use the socket
+        with contextlib.suppress(OSError):  # the app has died
+            send(calls, "result_wait", call_number, *wait)
 
 
 def _call(
