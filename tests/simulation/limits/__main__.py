@@ -12,16 +12,16 @@ from pathlib import Path
 
 from redbroker.broker.api import load_apis
 from tests.simulation.limits.checker import LimitChecker
-from tests.simulation.limits.program import draw_program
+from tests.simulation.limits.program import draw_program, draw_program_with_keys
 from tests.simulation.limits.run import Run
 from tests.simulation.repeatable import make_repeatable
 
 
-def check_seed(seed: int, trace_path: Path | None) -> None:
+def check_seed(seed: int, trace_path: Path | None, has_keys: bool) -> None:
     """Print the anomalies of a seed, and end the process without cleaning up, with 1 if there are any."""
     make_repeatable(seed)
     logging.disable()
-    program = draw_program(seed)
+    program = draw_program_with_keys(seed) if has_keys else draw_program(seed)
     run = Run(program, seed)
     if trace_path:
         run.network.trace = []
@@ -45,13 +45,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("first", type=int)
     parser.add_argument("count", type=int)
+    parser.add_argument("--keys", action="store_true", help="add limits for each key, and restarts of Redis")
     parser.add_argument("--all", action="store_true", help="continue after a seed has failed")
     parser.add_argument("--trace", type=Path, help="a file for the attempts and Redis commands of the last seed")
     options = parser.parse_args()
     load_apis()
     has_failed = False
     for seed in range(options.first, options.first + options.count):
-        child = multiprocessing.get_context("fork").Process(target=check_seed, args=(seed, options.trace))
+        child = multiprocessing.get_context("fork").Process(target=check_seed, args=(seed, options.trace, options.keys))
         child.start()
         child.join()
         has_failed = has_failed or child.exitcode != 0

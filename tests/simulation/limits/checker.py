@@ -4,7 +4,8 @@
 |---|---|
 | above-rate | more attempts began in a span than its rate allows |
 | too-many-running | more jobs ran than `max_running`, without those of a process that had outlived its lock |
-| idle-room | a job waited although all its limits and a process had room, for example behind another function |
+| too-many-of-key | more jobs of one key ran than `max_running_per_key`, with the same exception |
+| idle-room | a job waited although all its limits and a process had room, for example behind another function or key |
 | unfinished-job | at the end, a job has neither returned nor was it cancelled, or the queue is not empty |
 | lost-attempt | a job has skipped an attempt, or has repeated one, and no fault explains that |
 | cancelled-job-ran | a job began after it was cancelled |
@@ -50,9 +51,11 @@ class LimitChecker:
         """Return all anomalies."""
         for limit, functions in self._program.list_limits():
             self._check_rate(limit, self._list_calls(functions))
-            self._check_running(limit, self._list_calls(functions))
-        for function in FUNCTIONS:
-            self._check_use_of_room(function)
+            self._check_running("too-many-running", limit.max_running, self._list_calls(functions))
+            for key in {job.key for job in self._program.jobs}:
+                self._check_running("too-many-of-key", limit.max_running_per_key, self._list_key_calls(functions, key))
+        for function, key in dict.fromkeys((job.function, job.key) for job in self._program.jobs):
+            self._check_use_of_room(function, key)
         for number in self._history.sent_s:
             self._check_attempts(number)
             self._check_statuses(number)
@@ -83,36 +86,36 @@ class LimitChecker:
                 return fault.began_s - WAY_S
         return call.began_s - WAY_S
 
-    def _check_running(self, limit: Limit, calls: list[Call]) -> None:
-        if limit.max_running is None:
+    def _check_running(self, anomaly: str, running_max: int | None, calls: list[Call]) -> None:
+        if running_max is None:
             return
         ends_s = [self._find_end_of_permit_s(call) for call in calls]
         for index, new_call in enumerate(calls):
             running = [call for call, end_s in zip(calls[:index], ends_s, strict=False) if end_s > new_call.began_s]
-            if len(running) >= limit.max_running:
-                self._report("too-many-running", limit, new_call, running)
+            if len(running) >= running_max:
+                self._report(anomaly, running_max, new_call, running)
 
     def _find_end_of_permit_s(self, call: Call) -> float:
         """Return until when a call surely counts. Half of a lock is left when its process begins to stall."""
         for fault in self._history.faults:
-            if fault.ends_locks and fault.process == call.process and call.began_s <= fault.began_s < call.ended_s:
+            if fault.ends_locks and fault.hits(call.process) and call.began_s <= fault.began_s < call.ended_s:
                 return min(call.ended_s, fault.began_s + LOCK_S / 2)
         return call.ended_s
 
     # --- limits are used -----------------------------------------------------------------------------------------
 
-    def _check_use_of_room(self, function: str) -> None:
-        starts_s = [call.began_s for call in self._list_calls([function])]
+    def _check_use_of_room(self, function: str, key: str | None) -> None:
+        starts_s = [call.began_s for call in self._list_key_calls([function], key)]
         idle_since_s = math.inf
         for now_s in self._iter_times_s():
             has_started = any(now_s - STEP_S <= start_s <= now_s for start_s in starts_s)
-            waiting_jobs = self._list_waiting_jobs(function, now_s)
-            if has_started or not waiting_jobs or not self._has_room(function, now_s):
+            waiting_jobs = self._list_waiting_jobs(function, key, now_s)
+            if has_started or not waiting_jobs or not self._has_room(function, key, now_s):
                 idle_since_s = math.inf
                 continue
             idle_since_s = min(idle_since_s, now_s)
             if now_s - idle_since_s > IDLE_S_MAX:
-                self._report("idle-room", function, f"from {idle_since_s:.1f} to {now_s:.1f}", waiting_jobs)
+                self._report("idle-room", function, key, f"from {idle_since_s:.1f} to {now_s:.1f}", waiting_jobs)
                 idle_since_s = math.inf
 
     def _iter_times_s(self) -> Iterator[float]:
@@ -121,22 +124,23 @@ class LimitChecker:
             yield now_s
             now_s += STEP_S
 
-    def _list_waiting_jobs(self, function: str, now_s: float) -> list[int]:
-        """Return the jobs of a function that are due, and that are never cancelled."""
+    def _list_waiting_jobs(self, function: str, key: str | None, now_s: float) -> list[int]:
+        """Return the jobs of a function and key that are due, and that are never cancelled."""
         waiting_jobs = []
         for number, sent_s in self._history.sent_s.items():
-            if self._program.jobs[number].function != function or number in self._history.cancelled_s:
+            job = self._program.jobs[number]
+            if (job.function, job.key) != (function, key) or number in self._history.cancelled_s:
                 continue
             calls = [call for call in self._calls_by_job[number] if call.began_s <= now_s]
             if any(call.outcome == "returned" for call in calls):
                 continue
-            due_s = max([sent_s] + [call.ended_s + BACKOFF_S for call in calls])
+            due_s = max([sent_s + (job.delay_s or 0)] + [call.ended_s + BACKOFF_S for call in calls])
             if due_s <= now_s:
                 waiting_jobs.append(number)
         return waiting_jobs
 
-    def _has_room(self, function: str, now_s: float) -> bool:
-        """Return whether a job of this function can surely start."""
+    def _has_room(self, function: str, key: str | None, now_s: float) -> bool:
+        """Return whether a job of this function and key can surely start."""
         limits = [(limit, functions) for limit, functions in self._program.list_limits() if function in functions]
         # A process can die with jobs and permits that no function has seen.
         if self._is_disturbed(now_s, longer_s=max(limit.span_s for limit, _ in limits)):
@@ -147,6 +151,10 @@ class LimitChecker:
             running_count = sum(now_s < call.ended_s + WAY_S for call in calls)
             started_count = sum(now_s < call.began_s + limit.span_s for call in calls)
             if running_count >= (limit.max_running or math.inf) or started_count >= (limit.starts or math.inf):
+                return False
+            key_calls = self._list_key_calls(functions, key)
+            key_running_count = sum(call.began_s <= now_s < call.ended_s + WAY_S for call in key_calls)
+            if key_running_count >= (limit.max_running_per_key or math.inf):
                 return False
         return True
 
@@ -225,6 +233,9 @@ class LimitChecker:
 
     def _list_calls(self, functions: Collection[str]) -> list[Call]:
         return [call for call in self._history.calls if call.function in functions]
+
+    def _list_key_calls(self, functions: Collection[str], key: str | None) -> list[Call]:
+        return [call for call in self._list_calls(functions) if self._program.jobs[call.job].key == key]
 
     def _report(self, anomaly: str, *facts: object) -> None:
         self._verdict.add(anomaly, fatal=True, example=", ".join(map(str, facts)))

@@ -25,7 +25,7 @@ class Call:
 
 @dataclass
 class Fault:
-    """A kill, a stall or a stop. It ends when the process, or its successor, works again."""
+    """A kill, a stall, a stop, or a restart of Redis. It ends when the process, or its successor, works again."""
 
     kind: str
     process: str
@@ -35,7 +35,10 @@ class Fault:
 
     @property
     def ends_locks(self) -> bool:
-        return self.kind == "kill" or (self.kind == "stall" and self.duration_s > SHORT_STALL_S)
+        return self.kind == "kill" or (self.kind in ("stall", "restart") and self.duration_s > SHORT_STALL_S)
+
+    def hits(self, process: str) -> bool:
+        return self.kind == "restart" or process == self.process
 
 
 @dataclass(frozen=True)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 from typing import Literal
 
@@ -21,6 +21,7 @@ class Limit:
     starts: int | None = None
     span_s: int = 0
     max_running: int | None = None
+    max_running_per_key: int | None = None
 
     @property
     def rate(self) -> str | None:
@@ -38,16 +39,20 @@ class DrawnJob:
     failures: int
     priority: str
     cancel_after_s: float | None
+    key: str | None = None
+    delay_s: float | None = None
+    unique: str | None = None
 
 
 @dataclass(frozen=True)
 class DrawnFault:
     """A fault of the process with the index `process`, after it has run `callbacks` more callbacks.
 
-    A stall lasts for `duration_s`. After a kill or a stop, another process starts after this time.
+    A stall lasts for `duration_s`. After a kill or a stop, another process starts after this time. A restart is
+    one of Redis, which is away for this time, and keeps its data.
     """
 
-    kind: Literal["kill", "stall", "stop"]
+    kind: Literal["kill", "stall", "stop", "restart"]
     process: int
     after_s: float
     callbacks: int
@@ -97,6 +102,26 @@ def draw_program(seed: int) -> Program:
         jobs=draw_jobs(dice, functions_with_result, has_priorities=has_priorities),
         faults=tuple(draw_fault(dice, len(through_worker)) for _ in range(fault_count)),
     )
+
+
+def draw_program_with_keys(seed: int) -> Program:
+    """Return the program of a seed with limits for each key, with delayed and unique jobs, and restarts of Redis."""
+    program = draw_program(seed)
+    dice = Random(f"keys {seed}")
+    limits = {"queue": program.queue_limit, **program.function_limits}
+    if dice.random() < 0.5:  # other limits can hide what the keys do
+        limits = dict.fromkeys(limits, Limit())
+    for owner in dice.choice([["queue"], ["first"], ["first", "second"], ["queue", "first"]]):
+        limits[owner] = replace(limits[owner], max_running_per_key=dice.choice([1, 1, 2, 3]))
+    jobs = []
+    for job in program.jobs:
+        key = dice.choice(["hot", "hot", "hot", "warm", f"cold {job.number}"])
+        delay_s = dice.uniform(0.5, 5) if dice.random() < 0.15 else None
+        unique = f"job {job.number}" if dice.random() < 0.15 else None
+        jobs.append(replace(job, key=key, delay_s=delay_s, unique=unique))
+    faults = [replace(fault, kind="restart") if dice.random() < 0.35 else fault for fault in program.faults]
+    queue_limit = limits.pop("queue")
+    return replace(program, queue_limit=queue_limit, function_limits=limits, jobs=tuple(jobs), faults=tuple(faults))
 
 
 def draw_limit(dice: Random, scale: int) -> Limit:

@@ -14,6 +14,7 @@ from typing import Any
 from redbroker import Connection, Job, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import catalog
+from redbroker.base.errors import KafkaError
 from tests.simulation.limits.history import Call, Fault, History, Status
 from tests.simulation.limits.program import BACKOFF_S, LOCK_S, DrawnFault, DrawnJob, Program
 from tests.simulation.limits.worker import WORKER, WORKER_URL, Worker
@@ -49,7 +50,8 @@ class Run:
         self.history = History()
         self._program = program
         self._machine = Machine()
-        self.network = Network(self._machine, Random(f"network {seed}"), {MASTER: Redis(has_replica=False)})
+        self._redis = Redis(has_replica=False)
+        self.network = Network(self._machine, Random(f"network {seed}"), {MASTER: self._redis})
         self._worker = Worker(self._create_process(WORKER))
         self._services: list[Service] = []
         self._service_numbers = itertools.count()
@@ -150,11 +152,18 @@ class Run:
             drain_s=1,
             rate=program.queue_limit.rate,
             max_running=program.queue_limit.max_running,
+            max_running_per_key=program.queue_limit.max_running_per_key,
         )
         functions = {}
         for name, limit in program.function_limits.items():
             has_result = name in program.functions_with_result
-            declare = queue.function(name=name, result=has_result, rate=limit.rate, max_running=limit.max_running)
+            declare = queue.function(
+                name=name,
+                result=has_result,
+                rate=limit.rate,
+                max_running=limit.max_running,
+                max_running_per_key=limit.max_running_per_key,
+            )
             functions[name] = declare(work)
         return app, functions
 
@@ -178,6 +187,10 @@ class Run:
                 self._kill(process)
             elif fault.kind == "stall":
                 process.is_paused = True
+            elif fault.kind == "restart":
+                self._redis.is_down = True
+                self.network.reset(self._redis)
+                self._redis.save()
             else:
                 service.is_stopping = True
 
@@ -186,6 +199,9 @@ class Run:
         await asyncio.sleep(fault.duration_s)
         if fault.kind == "stall":
             process.is_paused = False
+        elif fault.kind == "restart":
+            self._redis.restart()
+            self._redis.is_down = False
         else:
             await wait_until(lambda: process.is_dead)
             self._services[drawn_fault.process] = await self._start_service(service.through_worker)
@@ -205,7 +221,8 @@ class Run:
 
     async def _send(self, job: DrawnJob, function: Any) -> None:
         await asyncio.sleep(job.send_s)
-        sent = await function.options(priority=job.priority).send(job.number)
+        sender = function.options(priority=job.priority, key=job.key, delay=job.delay_s, unique=job.unique)
+        sent = await sender.send(job.number)
         self.history.sent_s[job.number] = time.monotonic()
         if job.function in self._program.functions_with_result:
             self._sent_jobs[job.number] = sent
@@ -221,11 +238,18 @@ class Run:
         began_s = time.monotonic()
         while True:
             await asyncio.sleep(LOOK_INTERVAL_S)
-            [row] = await cluster.load_report(catalog.ALL_QUEUES)
+            try:
+                [row] = await cluster.load_report(catalog.ALL_QUEUES)
+            except KafkaError:
+                if any(
+                    fault.kind == "restart" and time.monotonic() < fault.ended_s + LOCK_S for fault in history.faults
+                ):
+                    continue
+                raise
             history.rows.append((time.monotonic(), dict(row)))
             for number in self._list_disturbed_jobs():
                 await self._note_status(number)
-            is_empty = not (row["waiting"] or row["running"] or row["retrying"])
+            is_empty = not (row["waiting"] or row["running"] or row["retrying"] or row["delayed"])
             last_start_s = history.calls[-1].began_s if history.calls else began_s
             is_stuck = time.monotonic() > last_start_s + QUIET_S_MAX
             if (is_empty or is_stuck) and all(task.done() for task in work):
@@ -237,7 +261,7 @@ class Run:
         for fault in self.history.faults:
             if time.monotonic() < fault.ended_s + LOCK_S:
                 for call in self.history.calls:
-                    if call.process == fault.process and call.began_s <= fault.began_s <= call.ended_s + 0.1:
+                    if fault.hits(call.process) and call.began_s <= fault.began_s <= call.ended_s + 0.1:
                         numbers.add(call.job)
         return sorted(numbers & self._sent_jobs.keys())
 

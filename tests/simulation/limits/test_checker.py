@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -85,3 +86,16 @@ def test_it_finds_the_anomaly(name: str) -> None:
     history = build_right_history()
     change(history)
     assert list(LimitChecker(PROGRAM, history).check().fatal()) == [anomaly]
+
+
+@pytest.mark.parametrize(
+    ("keys", "second_start_s", "anomalies"),
+    [("aa", 3, []), ("ab", 0, []), ("aa", 2, ["too-many-of-key"]), ("ab", 3, ["idle-room"]), ("aa", 5, ["idle-room"])],
+)
+def test_it_judges_each_key_alone(keys: str, second_start_s: float, anomalies: list[str]) -> None:
+    jobs = tuple(replace(job, key=key) for job, key in zip(PROGRAM.jobs, keys, strict=False))
+    program = replace(PROGRAM, queue_limit=Limit(max_running_per_key=1), jobs=jobs)
+    history = History(sent_s={0: 0.0, 1: 0.0}, ended_s=20, rows=build_right_history().rows)
+    for number, began_s in enumerate([0, second_start_s]):
+        history.calls.append(Call(number, "first", "ann", 1, began_s, began_s + 3, "returned"))
+    assert list(LimitChecker(program, history).check().fatal()) == anomalies

@@ -15,6 +15,7 @@ from tests.simulation.test_runs import ROOT
 from tests.support.repetitions import long_seeds, quick_and_long
 
 PLANTED_RUNS = 60
+KEYS = ("--keys",)
 
 
 class Planted(NamedTuple):
@@ -24,6 +25,7 @@ class Planted(NamedTuple):
     file: str
     right: str
     wrong: str
+    options: tuple[str, ...] = ()
 
 
 FAULTS = {
@@ -43,21 +45,24 @@ FAULTS = {
         "idle-room", "engine/lua/take_permits.lua", "tonumber(end_ms) > now", "true"
     ),
     "parking costs an attempt": Planted("lost-attempt", "engine/lua/parked_jobs.lua", "park_ms, 1)", "park_ms, 0)"),
+    "a key is not held": Planted("too-many-of-key", "engine/lua/take_permits.lua", "take(key_limit)", "", KEYS),
+    "all keys count as one": Planted("idle-room", "engine/shares/key_names.py", "blake2b(key,", 'blake2b(b"",', KEYS),
 }
 
 
-def run_seeds(folder: Path, seeds: range) -> tuple[int, str]:
+def run_seeds(folder: Path, seeds: range, options: tuple[str, ...]) -> tuple[int, str]:
     """Return the exit code and the output of the seeds. If `folder` has a `redbroker`, that one runs."""
     environment = {**os.environ, "PYTHONHASHSEED": "0", "PYTHONPATH": str(ROOT)}
-    command = [sys.executable, "-m", "tests.simulation.limits", str(seeds.start), str(len(seeds))]
+    command = [sys.executable, "-m", "tests.simulation.limits", str(seeds.start), str(len(seeds)), *options]
     ended = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
     return ended.returncode, ended.stdout + ended.stderr
 
 
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("seeds", quick_and_long(range(4), long_seeds(0, 150)))
-def test_drawn_programs_have_no_anomaly(seeds: range, tmp_path: Path) -> None:
-    code, output = run_seeds(tmp_path, seeds)
+@pytest.mark.parametrize("options", [(), KEYS], ids=["totals", "keys"])
+def test_drawn_programs_have_no_anomaly(seeds: range, options: tuple[str, ...], tmp_path: Path) -> None:
+    code, output = run_seeds(tmp_path, seeds, options)
     assert code == 0, output
     assert output.count("ok seed") == len(seeds)
 
@@ -75,6 +80,6 @@ def test_a_planted_fault_is_found(name: str, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "redbroker", tmp_path / "redbroker")
     path = tmp_path / "redbroker" / fault.file
     path.write_text(path.read_text().replace(fault.right, fault.wrong))
-    code, output = run_seeds(tmp_path, range(PLANTED_RUNS))
+    code, output = run_seeds(tmp_path, range(PLANTED_RUNS), fault.options)
     assert code == 1
     assert f" x {fault.anomaly}: " in output
