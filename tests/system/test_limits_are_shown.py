@@ -218,3 +218,26 @@ async def test_very_many_separate_jobs_that_wait_for_a_limit_are_not_retrying(va
         await share.acknowledge("ann", limits, [Acknowledgement("release", 0, 0, delay_ms=300_000)])
         backlog = Backlog.from_share_state(await share.describe(), job_count)
     assert (backlog.waiting, backlog.running, backlog.retrying) == (job_count - 2, 1, 1)
+
+
+@pytest.mark.parametrize("owner", ["the queue", "function export"])
+def test_commands_and_the_console_name_a_limit_for_each_key(storage: Server, owner: str) -> None:
+    note = f"max_running_per_key=1 of {owner} holds 3 jobs back"
+    with WorkerProcess(storage.url) as worker:
+        app = RedBroker(f"kafka://127.0.0.1:{worker.wait_ready()}")
+        shop = app.queue("shop", drain_s=0, max_running_per_key=1 if owner == "the queue" else None)
+
+        @shop.function(key="{customer}", max_running=9, max_running_per_key=None if owner == "the queue" else 1)
+        async def export(customer: str) -> None:
+            await asyncio.Event().wait()
+
+        with running(app):
+            for customer in "aaabb":
+                export.blocking.send(customer)
+            wait_until(lambda: note in command("queue", "list").out)
+            assert states() == (3, 0, 2, 0, 0)
+            assert note in command("queue", "jobs", "shop").out
+            assert "per key" in command("queue", "describe", "shop").out
+            with running_console(storage.unix_url) as site:
+                assert "per key" in site.text("/queues/shop")
+                assert "reached" in site.text("/queues/shop")

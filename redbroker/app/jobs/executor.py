@@ -202,6 +202,8 @@ class JobExecutor:
             has_expired = record.headers and self._processor.has_expired(job)
             if has_expired:
                 self._outages.note_no_permit(self._processor.find_function(record))
+                if self._limiter is not None:
+                    self._limiter.note_dropped(job)
             elif self._limiter is not None:
                 await job.confirm_lock()  # a job that is another's by now must not use up a rate
                 permit = permit or await self._limiter.take_permit(job)

@@ -17,9 +17,9 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from redbroker.app.jobs.parked_jobs import PROBE_S, ParkedJobs
+from redbroker.app.jobs.parked_jobs import PROBE_S, WOKEN_AT_ONCE, ParkedJobs
 from redbroker.base.errors import KafkaError
-from redbroker.engine.shares.key_names import build_key_name, build_key_prefix, get_key_prefix
+from redbroker.engine.shares.key_names import KEY_NAME_LENGTH, build_key_name, build_key_prefix, get_key_prefix
 from redbroker.engine.shares.limits import WHOLE_QUEUE, Limit
 from redbroker.jobs.store import CHECKED_KEYS_MAX, HELD_KEYS_MAX, HeldKey
 
@@ -40,6 +40,9 @@ class KeyLimits:
     """The keys of one queue in this process. `limits` and `templates` are by function.
 
     A *name* stands for one key under the limit of one function, or of the queue: see `engine/shares/key_names.py`.
+
+    Jobs are parked in a *line*, which is usually just the name. But for a key of the queue, each function with limits
+    of its own has a separate line. Otherwise its backlog would hold up the other functions while the key is free.
     """
 
     def __init__(
@@ -57,6 +60,8 @@ class KeyLimits:
         self._find_function = find_function
         self._prefixes = {function: build_key_prefix(function) for function in limits if limits[function].per_key_max}
         self._max_by_prefix = {prefix: limits[function].per_key_max for function, prefix in self._prefixes.items()}
+        self._line_suffixes = {function: build_key_prefix(function).strip("/") for function in limits}
+        self._line_suffixes[WHOLE_QUEUE] = ""
         self._held_counts = Counter[str]()
         self._unchecked_names = dict[str, None]()  # a set that keeps its order
         self._swept_s = -math.inf
@@ -64,6 +69,8 @@ class KeyLimits:
         """How many more jobs could start, for each name in the last call for permits."""
         self.has_parked = False
         """Whether jobs wait for their key, as far as this process knows."""
+        self.parked_counts = Counter[str | None]()
+        """How many jobs of each function were parked for their key, since `Limiter` has taken that number."""
 
     def list_names(self, job: LockedJob) -> tuple[str, ...]:
         """Return the names under which a job needs room: first that for its function, then that for the queue."""
@@ -75,6 +82,14 @@ class KeyLimits:
             return ()
         key = self._find_key(function, job.record)
         return tuple(build_key_name(self._prefixes[owner], key) for owner in owners)
+
+    def _list_lines(self, job: LockedJob) -> tuple[str, ...]:
+        """Return the line in which a job would wait, for each of its names."""
+        names = self.list_names(job)
+        if not names or WHOLE_QUEUE not in self._prefixes:
+            return names
+        suffix = self._line_suffixes.get(self._find_function(job.record) or WHOLE_QUEUE, "")
+        return *names[:-1], names[-1] + suffix
 
     def _find_key(self, function: str, record: ConsumerRecord) -> bytes:
         """Return the key of a job. One from a sender that does not know the limit has none, but must not escape it."""
@@ -127,68 +142,69 @@ class KeyLimits:
 
     async def line_up(self, jobs: Sequence[LockedJob]) -> int:
         """Park those jobs of one partition that would overtake a parked one of their key, and return their number."""
-        names_by_job = {job: names for job in jobs if (names := self.list_names(job))}
-        if not names_by_job:
+        lines_by_job = {job: lines for job in jobs if (lines := self._list_lines(job))}
+        if not lines_by_job:
             return 0
-        all_names = {name for names in names_by_job.values() for name in names}
+        all_lines = {line for lines in lines_by_job.values() for line in lines}
         topic, partition = jobs[0].partition.share.topic_partition
         try:
-            first_offsets = await self._parked.load_first_offsets(topic, partition, sorted(all_names))
+            first_offsets = await self._parked.load_first_offsets(topic, partition, sorted(all_lines))
         except KafkaError:
             return 0  # only the order suffers: each job still needs a permit
-        awaited_names = {}
-        for job, names in names_by_job.items():
-            for name in names:
-                if job.record.offset > first_offsets.get(name, math.inf):
-                    awaited_names[job] = name
+        chosen_lines = {}
+        for job, lines in lines_by_job.items():
+            for line in lines:
+                if job.record.offset > first_offsets.get(line, math.inf):
+                    chosen_lines[job] = line
                     break
-        await self._park(awaited_names)
-        return len(awaited_names)
+        await self._park(chosen_lines)
+        return len(chosen_lines)
 
     async def park_refused(self, refused_jobs: Collection[LockedJob], waiting: deque[LockedJob]) -> None:
         """Park the refused jobs whose key has no room. Also take the jobs of these keys out of `waiting` for that."""
-        full_names = {name for job in refused_jobs for name in self.list_names(job) if not self.rooms[name]}
+        full_names = {name for job in refused_jobs for name in self.list_names(job) if self.rooms.get(name) == 0}
         if not full_names:
             return
-        awaited_names = {}
+        chosen_lines = {}
         for job in (*refused_jobs, *waiting):
-            for name in self.list_names(job):
-                if name in full_names:
-                    awaited_names[job] = name
+            for line in self._list_lines(job):
+                if line[:KEY_NAME_LENGTH] in full_names:
+                    chosen_lines[job] = line
                     break
-        other_jobs = [job for job in waiting if job not in awaited_names]
+        other_jobs = [job for job in waiting if job not in chosen_lines]
         waiting.clear()
         waiting.extend(other_jobs)
-        await self._park(awaited_names)
+        await self._park(chosen_lines)
 
-    async def _park(self, awaited_names: Mapping[LockedJob, str]) -> None:
-        """Park each job under its name."""
-        jobs_by_name = defaultdict[str, list["LockedJob"]](list)
-        for job, name in awaited_names.items():
-            jobs_by_name[name].append(job)
-        for name, jobs in jobs_by_name.items():
-            await self._parked.park_under(name, jobs)
+    async def _park(self, chosen_lines: Mapping[LockedJob, str]) -> None:
+        """Park each job in its line."""
+        jobs_by_line = defaultdict[str, list["LockedJob"]](list)
+        for job, line in chosen_lines.items():
+            jobs_by_line[line].append(job)
+            self.parked_counts[self._find_function(job.record)] += 1
+        for line, jobs in jobs_by_line.items():
+            await self._parked.park_under(line, jobs)
             self.has_parked = True
-            self._check_soon([name])
-            self.pass_on(jobs[:1])
+            self.check_soon([line])
 
-    def pass_on(self, parked_jobs: Iterable[LockedJob]) -> None:
-        """Let other functions use the keys of jobs that may have been woken, but now wait for their own function."""
-        if WHOLE_QUEUE in self._prefixes:
-            self._check_soon(self.list_names(job)[-1] for job in parked_jobs)
-
-    def _check_soon(self, names: Iterable[str]) -> None:
-        """Let the next call check these names. What does not fit is left to later sweeps."""
+    def check_soon(self, lines: Iterable[str]) -> None:
+        """Let the next call check these lines or names. What does not fit is left to later sweeps."""
         free_count = max(0, CHECKED_KEYS_MAX - len(self._unchecked_names))
-        self._unchecked_names.update(dict.fromkeys(islice(names, free_count)))
+        for line in islice(lines, free_count):
+            self._unchecked_names[line[:KEY_NAME_LENGTH]] = None
 
     # --- waking --------------------------------------------------------------------------------------------------
 
     async def wake(self, checked_names: Iterable[str], unstarted_jobs: Iterable[LockedJob], jobs_max: int) -> None:
-        """Wake up to `jobs_max` jobs of each name, for the room that the `unstarted_jobs` of this process leave."""
-        counts = Counter({name: min(self.rooms[name], jobs_max) for name in checked_names})
+        """Wake up to `jobs_max` jobs of each line, for the room that the `unstarted_jobs` of this process leave."""
+        counts = Counter[str]()
+        for name in checked_names:
+            is_of_queue = get_key_prefix(name) == self._prefixes.get(WHOLE_QUEUE)
+            suffixes = self._line_suffixes.values() if is_of_queue else [""]
+            for suffix in suffixes:
+                counts[name + suffix] = min(self.rooms[name], jobs_max)
         if counts.total():
-            counts -= Counter(name for job in unstarted_jobs for name in self.list_names(job))
+            counts -= Counter(line for job in unstarted_jobs for line in self._list_lines(job))
             await self._parked.wake_keys(counts)
 
     @property
@@ -201,6 +217,11 @@ class KeyLimits:
         if self._clock.now_s() < self.next_sweep_s:
             return
         self._swept_s = self._clock.now_s()
-        names = await self._parked.scan_keys()
-        self.has_parked = bool(names)
-        self._check_soon(name for name in names if get_key_prefix(name) in self._max_by_prefix)
+        parked_lines = await self._parked.scan_keys()
+        self.has_parked = bool(parked_lines)
+        lines = [line for line in parked_lines if get_key_prefix(line) in self._max_by_prefix]
+        self.check_soon(lines)
+        # After a deploy, jobs can be in the line of a function that has no limit any more. Woken, they change lines.
+        known_suffixes = set(self._line_suffixes.values())
+        if old_lines := [line for line in lines if line[KEY_NAME_LENGTH:] not in known_suffixes]:
+            await self._parked.wake_keys(dict.fromkeys(old_lines, max(1, WOKEN_AT_ONCE // len(old_lines))))

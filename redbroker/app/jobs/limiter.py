@@ -26,7 +26,7 @@ from redbroker.app.calls.permit import Permit, compute_fresh_s
 from redbroker.app.jobs.key_limits import KeyLimits
 from redbroker.app.jobs.locks import RENEWALS_PER_LOCK
 from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
-from redbroker.app.jobs.parked_jobs import PROBE_S, ParkedJobs
+from redbroker.app.jobs.parked_jobs import PROBE_S, WOKEN_AT_ONCE, ParkedJobs
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import RateLimitedLog
@@ -170,7 +170,7 @@ class Limiter:
             except KafkaError:
                 continue  # only the order suffers: each job still needs a permit
             if younger_jobs:
-                await self._park(name, younger_jobs)
+                await self._parked.park(name, younger_jobs)
                 parked_count += len(younger_jobs)
         if any(self._rooms[name].jobs for name in self._parked.functions):
             self._wakeup.wake()  # the read has taken the jobs that were woken, so the next ones can follow
@@ -189,6 +189,12 @@ class Limiter:
         """Wait for a permit for a job that stays locked meanwhile. Return None if it needs none."""
         name = self._find_limit_name(job)
         return None if name is None else await self._take_again(job, name)
+
+    def note_dropped(self, job: LockedJob) -> None:
+        """Note that a job ends without a permit. It may have been woken, so the next one of its key takes its turn."""
+        if self._keys is not None:
+            self._keys.check_soon(self._keys.list_names(job))
+            self._wakeup.wake()
 
     def has_room_for(self, job: LockedJob) -> bool:
         """Return whether the limits would let a job start, as far as this process knows."""
@@ -369,13 +375,7 @@ class Limiter:
             else:
                 self._waiting.append(job)
         for function in full_functions:
-            await self._park(function, jobs_by_function[function])
-
-    async def _park(self, function: str, jobs: Sequence[LockedJob]) -> None:
-        """Let jobs wait for the limit of their function."""
-        await self._parked.park(function, jobs)
-        if self._keys is not None:
-            self._keys.pass_on(jobs)
+            await self._parked.park(function, jobs_by_function[function])
 
     async def _wake_keys(self, keys: KeyLimits, checked_names: Sequence[str]) -> None:
         """Wake parked jobs of the keys that the last call has checked, and see to it that the next ones are checked."""
@@ -401,6 +401,9 @@ class Limiter:
             room = min(self._rooms[name].jobs, self._rooms[WHOLE_QUEUE].jobs, self._concurrency)
             if room > unstarted_counts[name]:
                 counts[name] = room - unstarted_counts[name]
+                if self._keys is not None:
+                    # Jobs that go on to wait for their key use no room. More may follow, with other keys behind them.
+                    counts[name] += min(WOKEN_AT_ONCE, 2 * self._keys.parked_counts.pop(name, 0))
         await self._parked.wake(counts)
 
     # --- waiting -------------------------------------------------------------------------------------------------

@@ -8,6 +8,8 @@ from __future__ import annotations
 from hashlib import blake2b
 
 KEY_NAME_PATTERN = r"^/[0-9a-f]{12}/[0-9a-f]{20}$"
+KEY_NAME_LENGTH = 34
+"""The name under which jobs are parked can have a suffix after so many characters."""
 
 
 def build_key_prefix(function: str) -> str:

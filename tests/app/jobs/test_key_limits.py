@@ -10,8 +10,13 @@ import pytest
 
 from redbroker import Job, RedBroker, Retry
 from redbroker.app.jobs import key_limits
+from redbroker.broker.requests.queue_permissions import CALL_PERMISSIONS
+from redbroker.jobs.redis_store import RedisStore
+from redbroker.remote.brokers import Brokers
+from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.support.worker_process import WorkerProcess
 
 SCOPES = pytest.mark.parametrize("scope", ["queue", "function"])
 
@@ -32,13 +37,19 @@ class Service:
     """An app in which the queue or the function `index` has a limit for each document."""
 
     def __init__(
-        self, url: str, journal: Journal, scope: str = "function", per_key: int | None = 1, **of_queue: Any
+        self,
+        url: str,
+        journal: Journal,
+        scope: str = "function",
+        per_key: int | None = 1,
+        of_function: Any = (),
+        **of_queue: Any,
     ) -> None:
         self.app = RedBroker(url)
         self.queue = self.app.queue("work", max_running_per_key=per_key if scope == "queue" else None, **of_queue)
         key = "{document}" if per_key else None
 
-        @self.queue.function(key=key, max_running_per_key=per_key if scope == "function" else None)
+        @self.queue.function(key=key, max_running_per_key=per_key if scope == "function" else None, **dict(of_function))
         async def index(job: Job, document: str, seconds: float = 0) -> None:
             journal.started.append(document)
             journal.attempts.add(job.attempt)
@@ -155,3 +166,112 @@ async def test_a_process_with_too_many_keys_lets_jobs_wait(valkey: Server, monke
         await asyncio.sleep(0.5)
         assert len(journal.started) == 3
         await until(lambda: len(journal.ended) == 8)
+
+
+def count_calls(monkeypatch: pytest.MonkeyPatch, name: str) -> Counter[str]:
+    """Count the calls of a method of the store from now on."""
+    counts = Counter[str]()
+    method = getattr(RedisStore, name)
+
+    async def count(*arguments: Any) -> Any:
+        counts[name] += 1
+        return await method(*arguments)
+
+    monkeypatch.setattr(RedisStore, name, count)
+    return counts
+
+
+@pytest.mark.virtual_time
+@SCOPES
+async def test_a_backlog_that_has_waited_for_its_function_moves_aside_in_few_steps(
+    valkey: Server, scope: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    journal = Journal()
+    service = Service(valkey.url, journal, scope, of_function={"max_running": 2}, drain_s=0)
+    async with service.app:
+        await service.send(["a", "b"], seconds=3)
+        await service.send(["hot"] * 3_000 + ["cold"])
+        park_calls = count_calls(monkeypatch, "park")
+        await until(lambda: "cold" in journal.ended)
+    assert park_calls.total() < 100
+
+
+@pytest.mark.virtual_time
+async def test_a_function_at_its_rate_leaves_the_key_to_others(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    journal = Journal()
+    service = Service(valkey.url, journal, "queue", of_function={"rate": "1/h"})
+
+    @service.queue.function(key="hot")
+    async def other() -> None:
+        journal.ended.append("other")
+
+    async with service.app:
+        await service.send(["hot"] * 100)
+        await other.send()
+        await asyncio.sleep(1)
+        assert not journal.ended
+        park_calls = count_calls(monkeypatch, "park")
+        journal.gate.set()
+        await asyncio.sleep(0.2)
+        assert journal.ended == ["hot", "other"]
+        assert park_calls.total() < 10
+    async with Service(valkey.url, journal, "queue").app:  # a deploy removes the rate
+        await until(lambda: len(journal.ended) == 101)
+    assert journal.most_running == 1
+
+
+@pytest.mark.virtual_time
+async def test_expired_and_cancelled_jobs_do_not_delay_their_key(valkey: Server) -> None:
+    journal = Journal()
+    service = Service(valkey.url, journal)
+    async with service.app:
+        await service.send(["hot"])
+        await service.send(["hot"] * 10, expires=1)
+        cancelled = [await service.index.options(result=True).send("hot") for _ in range(10)]
+        await service.send(["hot"])
+        await asyncio.sleep(2)
+        for sent in cancelled:
+            assert await sent.cancel()
+        journal.gate.set()
+        await asyncio.sleep(0.5)
+        assert journal.ended == ["hot", "hot"]
+
+
+async def test_nothing_remains_of_idle_keys(valkey: Server) -> None:
+    journal = Journal()
+    service = Service(valkey.url, journal)
+    async with service.app:
+        await service.send([str(number // 3) for number in range(300)], seconds=0.005)
+        await until(lambda: len(journal.ended) == 300)
+        [limits_key] = [key for key in valkey.command("KEYS", "*:limits") if valkey.command("HEXISTS", key, "holders")]
+        await until(lambda: b"/" not in b"".join(valkey.command("HGETALL", limits_key)))
+        await until(lambda: not valkey.command("KEYS", "*parked*"))
+
+
+async def test_the_limit_holds_for_one_process_with_a_worker_and_one_without(valkey: Server) -> None:
+    journal = Journal()
+    with WorkerProcess(valkey.url) as worker:
+        remote = Service(f"kafka://127.0.0.1:{worker.wait_ready()}", journal, partitions=2)
+        async with remote.app:
+            await remote.send(["a", "b"] * 30, seconds=0.01)
+            await until(lambda: len(journal.ended) >= 10)
+            async with Service(valkey.url, journal).app:
+                await until(lambda: len(journal.ended) == 60)
+    assert journal.most_running == 1
+    assert journal.attempts == {1}
+
+
+@SCOPES
+@pytest.mark.parametrize("brokers", ["kafka", "older workers"])
+async def test_brokers_without_the_limit_are_refused(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, scope: str, brokers: str
+) -> None:
+    if brokers == "kafka":
+        has_api = Brokers.has_api
+        monkeypatch.setattr(Brokers, "has_api", lambda self, api: api != "call_queues" and has_api(self, api))
+    else:
+        monkeypatch.delitem(CALL_PERMISSIONS, "take_key_permits")
+    redirect(monkeypatch, valkey, kafka=None)
+    with pytest.raises(ValueError, match=r"cannot have max_running_per_key= here.*Fix"):
+        async with Service(valkey.url, Journal(), scope).app:
+            pass
