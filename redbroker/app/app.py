@@ -27,6 +27,7 @@ from redbroker.app.config import AppConfig
 from redbroker.app.declarations.stream_sources import StreamSources
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.earlier_attributes import EarlierAttributes
+from redbroker.app.jobs.job import OnFailure
 from redbroker.app.jobs.limits import parse_limit
 from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
 from redbroker.app.jobs.queue import Queue
@@ -223,6 +224,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         rate: str | None = None,
         max_running: int | None = None,
         max_running_per_key: int | None = None,
+        on_failure: OnFailure | None = None,
     ) -> Queue[V]:
         """Declare a job queue, and return it. Its jobs are records of a topic with this name.
 
@@ -250,6 +252,8 @@ class RedBroker(StreamSources, EarlierAttributes):
                      also have limits of their own
         max_running_per_key  how many jobs with the same `key` may run at once, in all processes and functions
                      together. Each job then needs a key
+        on_failure   is called as `on_failure(job, arguments, error)` when a job has failed for good, unless its
+                     function has an `on_failure` of its own
 
         The app creates the topics at the start. Raises ValueError if the name is already declared as a topic or a
         queue, `KafkaError` if it or `dlq` is no valid topic name, and ValueError or TypeError for other arguments.
@@ -275,6 +279,7 @@ class RedBroker(StreamSources, EarlierAttributes):
             retry=retry,
             dlq=dlq or None,
             value_type=value,
+            on_failure=on_failure,
             limit=parse_limit(rate, max_running, max_running_per_key),
         )
         queue = Queue[V](self._sender, options, concurrency, drain_s)

@@ -61,7 +61,11 @@ CAUSE_LENGTH_MAX = 1_000
 TRACEBACK_BYTES_MAX = 3_000
 FAILURE_BYTES_MAX = 8_192
 """Most bytes that the headers of a failure add to a record. Retry and dead-letter topics accept that much more."""
-ATTEMPTS_MAX = 20
+USUAL_ATTEMPTS_MAX = 20
+"""The most attempts of a handler, and those that all versions allow a job."""
+UNLIMITED_ATTEMPTS = 1_000_000_000
+"""Stands for `attempts=None`. At one attempt per second, it lasts for 31 years, and it fits into Kafka's integers."""
+DEFAULT_BACKOFF_MAX_S = 300.0
 RERUN_ID_LENGTH = 16
 CAUSES_MAX = 100
 ADDED_FIELDS = {"outage_on": (), "keep_order": False}
@@ -72,10 +76,11 @@ ADDED_FIELDS = {"outage_on": (), "keep_order": False}
 class Retry:
     """How often and when a failed record or job is handled again. Pass it as `retry=` to `subscribe` or `app.queue`.
 
-    attempts       how often it is handled at most, including the first time: 1 to 20
+    attempts       how often it is handled at most, including the first time. A handler can have up to 20. A job can
+                   have any number, or None for no limit, which is stored as a billion
     backoff        `exp`: each delay is `factor` times the one before. `fixed`: each delay is `backoff_s`
     backoff_s      the delay after the first attempt: seconds, a timedelta, or a string such as "500ms"
-    backoff_max_s  the longest delay
+    backoff_max_s  the longest delay. Default: five minutes, or `backoff_s` if that is longer
     factor         by how much the delay grows with `exp`: 1 or more
     on             the exceptions that are retried. After others, the record goes to the dead-letter topic at once
     keep_order     later records with the same key wait until the failed one is done or a dead letter. It waits in
@@ -95,7 +100,7 @@ class Retry:
     attempts: int = 5
     backoff: Literal["exp", "fixed"] = "exp"
     backoff_s: float = 1.0
-    backoff_max_s: float = 300.0
+    backoff_max_s: float = DEFAULT_BACKOFF_MAX_S
     factor: float = 2.0
     on: tuple[type[Exception], ...] = (Exception,)
     _: KW_ONLY  # the fields of a subclass keep their positions
@@ -106,7 +111,7 @@ class Retry:
 
         def __init__(
             self,
-            attempts: int = ...,
+            attempts: int | None = ...,
             backoff: Literal["exp", "fixed"] = ...,
             backoff_s: Duration = ...,
             backoff_max_s: Duration = ...,
@@ -122,13 +127,16 @@ class Retry:
         check_numbers(factor=self.factor)
         for name in ("backoff_s", "backoff_max_s"):
             object.__setattr__(self, name, to_seconds(name, getattr(self, name)))
-        object.__setattr__(self, "attempts", check_whole_number("attempts", self.attempts))
-        if not 1 <= self.attempts <= ATTEMPTS_MAX:
-            raise ValueError(f"attempts = {self.attempts} is wrong: 1 to {ATTEMPTS_MAX}, including the first one.")
+        if self.backoff_max_s is DEFAULT_BACKOFF_MAX_S:  # the same object, so the caller has passed none
+            object.__setattr__(self, "backoff_max_s", max(DEFAULT_BACKOFF_MAX_S, self.backoff_s))
+        object.__setattr__(self, "attempts", _parse_attempts(self.attempts))
         if self.backoff not in ("exp", "fixed"):
             raise ValueError(f"backoff = {self.backoff!r} is wrong: exp or fixed.")
         if self.backoff_s > self.backoff_max_s:
-            raise ValueError(f"backoff_s = {self.backoff_s} is wrong: 0 to backoff_max_s, {self.backoff_max_s}.")
+            raise ValueError(
+                f"backoff_s = {self.backoff_s} is wrong: 0 to backoff_max_s, {self.backoff_max_s}."
+                " Fix: raise backoff_max_s, or remove it."
+            )
         if self.factor < 1:
             raise ValueError(f"factor = {self.factor} is wrong: 1 or more.")
         if not isinstance(self.keep_order, bool):
@@ -150,8 +158,11 @@ class Retry:
     def pause_s(self, attempt: int) -> float:
         """Return the delay in seconds between this failed attempt and the next one. The first attempt is 1."""
         delay_s = self.backoff_s
-        if self.backoff == "exp":
-            delay_s *= self.factor ** (attempt - 1)
+        if self.backoff == "exp" and delay_s:
+            try:
+                delay_s *= float(self.factor) ** (attempt - 1)
+            except OverflowError:
+                delay_s = self.backoff_max_s
         return float(min(delay_s, self.backoff_max_s))
 
     def again(self, attempt: int, error: BaseException) -> bool:
@@ -167,6 +178,16 @@ class Retry:
     def _lists_as_outage(self, error: BaseException) -> bool:
         """Return whether `outage_on` lists the exception, or one of its causes."""
         return bool(self.outage_on) and any(isinstance(cause, self.outage_on) for cause in list_causes(error))
+
+
+def _parse_attempts(attempts: int | None) -> int:
+    """Return the number for the argument `attempts`. Raises ValueError or TypeError if it is wrong."""
+    if attempts is None:
+        return UNLIMITED_ATTEMPTS
+    count = check_whole_number("attempts", attempts)
+    if count < 1:
+        raise ValueError(f"attempts = {count} is wrong: 1 or more, including the first one, or None for no limit.")
+    return min(count, UNLIMITED_ATTEMPTS)
 
 
 def list_causes(error: BaseException) -> list[BaseException]:

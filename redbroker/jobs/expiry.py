@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from redbroker.base.durations import Duration, to_ms
-from redbroker.base.resent_header import CORRECTED_HEADER, RESENT_HEADER, Headers
+from redbroker.base.resent_header import Headers, is_resent
 from redbroker.jobs.records import EXPIRES_HEADER
 
 HEADER_VALUE = re.compile(rb"\+?\d{1,18}")
@@ -64,8 +64,7 @@ def read_expiry_ms(headers: Headers, timestamp_ms: int) -> float:
     for name, value in headers:
         if name != EXPIRES_HEADER:
             continue
-        is_resent = any(other in (RESENT_HEADER, CORRECTED_HEADER) for other, _ in headers)
-        if is_resent or value is None or not HEADER_VALUE.fullmatch(value):
+        if is_resent(headers) or value is None or not HEADER_VALUE.fullmatch(value):
             break
         return timestamp_ms + int(value) if value[:1] == b"+" else int(value)
     return math.inf

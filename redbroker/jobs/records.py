@@ -8,6 +8,7 @@ from typing import Literal
 from pydantic_core import from_json
 
 from redbroker.base.durations import JOB_WAIT_MS_MAX
+from redbroker.base.resent_header import is_resent
 from redbroker.base.types import ConsumerRecord, format_record_position
 from redbroker.engine.shares.delayed import ID_CHARACTERS
 from redbroker.engine.shares.deliveries import ID_HEADER as ID_HEADER
@@ -21,8 +22,18 @@ UNIQUE_UNTIL_HEADER = "job-unique-until"
 UNTIL_START = (UNIQUE_UNTIL_HEADER, b"start")
 """The header of a job with `unique_until="start"`."""
 EXPIRES_HEADER = "rb-expires"
+SENT_HEADER = "rb-sent"
+"""When a job was sent, in ms since 1970, if it enters its queue later. Its timestamp is the time when it is due."""
 SET_HEADER = "rb-job-set"
-RESERVED_HEADERS = (SET_HEADER, ID_HEADER, RESULT_HEADER, UNIQUE_HEADER, EXPIRES_HEADER, UNIQUE_UNTIL_HEADER)
+RESERVED_HEADERS = (
+    SET_HEADER,
+    ID_HEADER,
+    RESULT_HEADER,
+    UNIQUE_HEADER,
+    EXPIRES_HEADER,
+    SENT_HEADER,
+    UNIQUE_UNTIL_HEADER,
+)
 GENERATED_ID = re.compile(f"[0-9a-f]{{{ID_CHARACTERS}}}")
 """The form of the ids that the SDK generates."""
 NO_OFFSET = -1
@@ -73,6 +84,14 @@ def read_result_keep_ms(record: ConsumerRecord | Record) -> int:
     if not header or not header.isdigit() or len(header) >= 20:  # no 64-bit integer has so many digits
         return TTL_MS
     return min(JOB_WAIT_MS_MAX, int(header) or TTL_MS)
+
+
+def read_sent_ms(record: ConsumerRecord) -> int:
+    """Return when a job was sent. For a dead letter that was sent again, that is the time of its new record."""
+    header = dict(reversed(record.headers)).get(SENT_HEADER)  # of several, the first one counts
+    if not header or not header.isdigit() or len(header) > 14 or is_resent(record.headers):  # a datetime has no more
+        return record.timestamp_ms
+    return int(header)
 
 
 def is_unique(record: ConsumerRecord) -> bool:

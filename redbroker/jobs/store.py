@@ -49,6 +49,7 @@ Ms = Annotated[int, Field(ge=0, le=APPENDED // 2)]
 LockMs = Annotated[int, Field(ge=-1, le=APPENDED // 2)]
 Offset = Annotated[int, Field(ge=-1, le=2**53)]
 Count = Annotated[int, Field(ge=0, le=IN_FLIGHT_MAX)]
+AttemptNumber = Annotated[int, Field(ge=0, lt=2**31)]
 Ending = tuple[Literal["accept", "release", "return", "renew"], Offset, Offset, Ms]
 """An acknowledgement: its type, its first and last offset, and its delay."""
 WaitingJob = tuple[Id, Ms, Ms, BoundedString, Annotated[int, Field(ge=0)]]
@@ -236,7 +237,7 @@ class Calls(Protocol):
         """
 
     async def begin(
-        self, id: str, attempt: Count, lock_ms: Ms, keep_ms: Ms, delivery: JobDelivery | None = None
+        self, id: str, attempt: AttemptNumber, lock_ms: Ms, keep_ms: Ms, delivery: JobDelivery | None = None
     ) -> MayRun:
         """Store that an attempt at a job runs, for `lock_ms`. Return False if the job was cancelled.
 

@@ -58,9 +58,9 @@ def test_listed_exceptions_are_retried_until_the_last_attempt() -> None:
     ("wrong", "name"),
     [
         ({"attempts": 0}, "attempts"),
-        ({"attempts": 99}, "attempts"),
+        ({"attempts": -1}, "attempts"),
         ({"backoff": "linear"}, "backoff"),
-        ({"backoff_s": 301}, "backoff_s"),
+        ({"backoff_s": 301, "backoff_max_s": 300.0}, "backoff_s"),
         ({"factor": 0.5}, "factor"),
         ({"on": [OSError]}, "on"),
         ({"on": ("OSError",)}, "on"),

@@ -100,6 +100,7 @@ class UnchangedWorker(Generic[V, C]):
         timeout_s: Duration | None = None,
         drain_s: Duration = ...,
         own_process: bool = False,
+        on_failure: Callable[[C, Any, Exception], object] | None = None,
     ) -> Decorator[V, C]: ...
     def __call__(self, *function: Any, **arguments: Any) -> Any: ...
 

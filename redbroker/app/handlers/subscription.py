@@ -12,7 +12,7 @@ from redbroker.app.config import SubscriptionConfig
 from redbroker.app.handlers.batch_context import BatchContext
 from redbroker.app.handlers.event_group import EventGroup
 from redbroker.app.handlers.handler_inbox import HandlerInbox
-from redbroker.app.retries import Retry
+from redbroker.app.retries import USUAL_ATTEMPTS_MAX, Retry
 from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers, check_whole_number
@@ -154,6 +154,11 @@ class Subscription:
         retry = self.options["retry"]
         if not isinstance(retry, Retry):
             raise TypeError(f"retry = {retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
+        if retry.attempts > USUAL_ATTEMPTS_MAX:
+            raise ValueError(
+                f"A handler can have at most {USUAL_ATTEMPTS_MAX} attempts. Fix: wait for a server that is away with"
+                " Retry(outage_on=…), or let the handler send a job, which can have any number."
+            )
         if retry.keep_order and self.batch is not None:
             raise ValueError(
                 "batch and Retry(keep_order=True) cannot be combined: when a record fails, the same call has handled"

@@ -13,7 +13,7 @@ from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.jobs.expiry import Expiry, parse_expiry
 from redbroker.jobs.option_rules import check_unique, check_unique_until, find_unique_key_error, find_worker_error
-from redbroker.jobs.records import GENERATED_ID, ID_HEADER, RESERVED_HEADERS, RESULT_HEADER
+from redbroker.jobs.records import GENERATED_ID, ID_HEADER, RESERVED_HEADERS, RESULT_HEADER, SENT_HEADER
 from redbroker.jobs.timetable import list_timetable_warnings
 
 if TYPE_CHECKING:
@@ -96,7 +96,7 @@ def check_job_options(
 
 def build_time_headers(options: CheckedOptions, now_ms: int) -> list[tuple[str, str]]:
     """Return the headers with the times of a job that is sent at `now_ms`."""
-    headers = []
+    headers = [(SENT_HEADER, str(now_ms))]
     if options.expiry is not None:
         due_ms = options.start.compute_due_ms(now_ms) or now_ms
         headers.append(options.expiry.build_job_header(due_ms))

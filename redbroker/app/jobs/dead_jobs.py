@@ -76,6 +76,7 @@ class DeadJobs:
         """Read the jobs of a range from the log, and store their dead letters. Skip deleted and cancelled ones."""
         topic, partition = share.topic_partition
         was_rejected = dead_range.owner != EXHAUSTED  # by a Kafka client; otherwise, no attempts are left
+        callbacks = self._processor.failure_callbacks
         offset = dead_range.first_offset
         while offset <= dead_range.last_offset:
             read = Read(topic, partition, offset, READ_BYTES, committed=True)
@@ -91,7 +92,13 @@ class DeadJobs:
             delivery = Delivery(visible_batches, [dead_range._replace(first_offset=offset)])
             for record, _ in self._decoder.iter_locked_records(topic.name, partition, delivery):
                 error = UnfinishedJob(dead_range.attempts, was_rejected)
-                await self._processor.endings.bury_unless_cancelled(topic, record, dead_range.attempts, error)
+                has_failed = await self._processor.endings.bury_unless_cancelled(
+                    topic, record, dead_range.attempts, error
+                )
+                if has_failed and callbacks.has_callback(record):
+                    # Nothing renews this lock or counts these calls, so one that hangs or crashes would come for ever.
+                    await self._store.copied(topic, partition, record.offset, record.offset, not was_rejected)
+                    await callbacks.call(record, dead_range.attempts, error)
             offset = result.batches[-1].next_offset
 
     async def _read_batches(self, read: Read) -> ReadResult | None:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 from redbroker.app.calls.soft_timeout import parse_soft_timeout_s
 from redbroker.app.jobs.checked_options import warn_of_timetable
 from redbroker.app.jobs.function import FunctionQueue, JobFunction
-from redbroker.app.jobs.job import Job, parse_result_keep_ms
+from redbroker.app.jobs.job import Job, OnFailure, parse_result_keep_ms
 from redbroker.app.jobs.job_keys import KeyTemplate
 from redbroker.app.jobs.limits import parse_limit
 from redbroker.app.jobs.signature import Signature
@@ -123,6 +123,7 @@ class FunctionDeclaration:
         tz: str = "UTC",
         skip_if_busy: bool = False,
         own_process: bool = False,
+        on_failure: OnFailure | None = None,
         soft_timeout_s: Duration | None = None,
         supplied: Collection[str] = (),
         rate: str | None = None,
@@ -145,6 +146,7 @@ class FunctionDeclaration:
         tz: str = "UTC",
         skip_if_busy: bool = False,
         own_process: bool = False,
+        on_failure: OnFailure | None = None,
         soft_timeout_s: Duration | None = None,
         supplied: Collection[str] = (),
         rate: str | None = None,
@@ -173,6 +175,8 @@ class FunctionDeclaration:
                      status and no result: `result` applies only to those that you send
         skip_if_busy  with `every`: send no job while the previous one is unfinished
         own_process  run a synchronous function in child processes, which a cancellation kills
+        on_failure   is called as `on_failure(job, arguments, error)` when a job has failed for good, with a dict of
+                     the arguments that were sent. Default: as for the queue
         soft_timeout_s  with `own_process`: after this time, the function gets `SoftTimeout`, and can clean up
         supplied     the names of parameters that a decorator of the function fills. They are not part of a job
         rate         how many of its attempts may start within any span of this length, in all processes together, such
@@ -225,6 +229,7 @@ class FunctionDeclaration:
                 timeout_s=parse_time_limit_s(timeout_s),
                 signature=signature,
                 own_process=own_process,
+                on_failure=queue.options.on_failure if on_failure is None else on_failure,
                 soft_timeout_s=parse_soft_timeout_s(soft_timeout_s),
                 has_result=bool(result),
                 limit=limit,

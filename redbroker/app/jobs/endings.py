@@ -88,27 +88,28 @@ class JobEndings:
 
     async def bury_unless_cancelled(
         self, topic: Topic, record: ConsumerRecord, attempts: int, error: Exception
-    ) -> None:
-        """Make a dead letter of a job that the reader has locked for that, unless it was cancelled."""
+    ) -> bool:
+        """Make a dead letter of a job that the reader has locked for that. Return False if it was cancelled."""
         if is_unique(record):
             job_id = read_job_id(record)[:UNIQUE_KEY_BYTES_MAX]
             unique = read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
             if not await self._store.begin_unique(topic, record.partition, record.offset, job_id, unique):
                 await self.end(record, "cancelled")
-                return
+                return False
         attempt = None
         if wants_result(record):
             attempt = Attempt(self._store, self._queue, record, DEAD_LETTER_MEMBER, attempts, is_overdue=lambda: False)
-        await self.bury_unfinished(record, attempt, attempts, error)
+        return await self.bury_unfinished(record, attempt, attempts, error)
 
     async def bury_unfinished(
         self, record: ConsumerRecord, attempt: Attempt | None, attempts: int, error: Exception
-    ) -> None:
-        """Make a dead letter of a job whose last attempt has no outcome. If it was cancelled, only store that."""
+    ) -> bool:
+        """Make a dead letter of a job whose last attempt has no outcome. Return False if it was cancelled."""
         if attempt is not None and await attempt.store_failure(format_error(error), retry_delay_ms=None):
             await self.end(record, "cancelled", attempt)
-            return
+            return False
         await self.bury(record, attempt, attempts, error)
+        return True
 
     async def bury(
         self,

@@ -163,7 +163,7 @@ class JobFunction(FunctionSender[P, R], Generic[P, R, T]):
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call the function here and now, without a job, hooks, retries or a time limit. Its exceptions pass through.
 
-        If it has a `Job` parameter, it gets a job in its first attempt.
+        If it has a `Job` parameter, it gets a job in its first and last attempt.
         """
         function: Callable[..., T] = self._function
         if not self.signature.needs_job:
@@ -171,7 +171,9 @@ class JobFunction(FunctionSender[P, R], Generic[P, R, T]):
         now_ms = self.queue.sender.clock.now_ms()
         record = ConsumerRecord(self.queue.name, partition=-1, offset=-1, timestamp_ms=now_ms, key=None, value=None)
         arguments = self.signature.name_arguments(args, kwargs)
-        by_position, by_name = self.signature.bind(arguments, Job(record, attempt=1, function=self.name))
+        by_position, by_name = self.signature.bind(
+            arguments, Job(record, attempt=1, function=self.name, is_last_attempt=True)
+        )
         return function(*by_position, **by_name)
 
     if not TYPE_CHECKING:  # if type checkers saw `__getattr__`, they would accept every attribute name

@@ -12,9 +12,9 @@ from redbroker.base.resent_header import remove_resent_header
 from redbroker.client.serializers import JSON
 from redbroker.client.types import ConsumerRecord
 from redbroker.engine.shares.results import TTL_MS
-from redbroker.jobs.records import RESERVED_HEADERS, read_job_id
+from redbroker.jobs.records import RESERVED_HEADERS, read_job_id, read_sent_ms
 
-__all__ = ["Job", "TryAgain", "parse_result_keep_ms"]
+__all__ = ["Job", "OnFailure", "TryAgain", "parse_result_keep_ms"]
 
 PROGRESS_BYTES_MAX = 65_536
 
@@ -43,12 +43,16 @@ class Job:
             print(job.id, job.attempt, job.key, job.sent_at)
     """
 
-    __slots__ = ("_expects_outage", "attempt", "followed", "function", "record")
+    __slots__ = ("_expects_outage", "attempt", "followed", "function", "is_last_attempt", "record")
 
-    def __init__(self, record: ConsumerRecord, attempt: int, function: str = "") -> None:
+    def __init__(
+        self, record: ConsumerRecord, attempt: int, function: str = "", *, is_last_attempt: bool = False
+    ) -> None:
         self.record = record
         self.attempt = attempt
         self.function = function
+        self.is_last_attempt = is_last_attempt
+        """Whether `retry` allows no attempt after this one. An exception that it does not retry ends a job earlier."""
         self.followed: StoredAttempt | None = None
         """Stores the progress of this attempt, and knows whether it was cancelled. None without `result=`."""
         self._expects_outage: Callable[[Exception], bool] = _never  # whether an error would use no attempt
@@ -75,7 +79,15 @@ class Job:
 
     @property
     def sent_at(self) -> datetime:
-        """When the job was sent."""
+        """When the job was sent, or added to the outbox. For a job of a schedule, that is its scheduled time.
+
+        It is the same in all attempts. A redrive sends the job anew.
+        """
+        return datetime.fromtimestamp(read_sent_ms(self.record) / 1000, UTC)
+
+    @property
+    def due_at(self) -> datetime:
+        """When the job could first start: at the end of its `delay`, at its `at`, or else when it entered the queue."""
         return datetime.fromtimestamp(self.record.timestamp_ms / 1000, UTC)
 
     def report_progress(self, progress: Any) -> None:
@@ -111,6 +123,10 @@ class Job:
 
     def __repr__(self) -> str:
         return f"<Job {self.id}, attempt {self.attempt}>"
+
+
+OnFailure = Callable[[Job, Any, Exception], object]
+"""The option `on_failure`. It gets a job, its arguments or its value, and its last error, and may be async."""
 
 
 class TryAgain(Exception):

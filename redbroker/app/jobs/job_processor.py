@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import functools
 import logging
 import math
@@ -28,12 +29,14 @@ from redbroker.app.calls.soft_timeout import limit_test_thread
 from redbroker.app.calls.timed_out_calls import JOB_FIX
 from redbroker.app.jobs.attempt import Attempt, CanStop, RunningAttempts
 from redbroker.app.jobs.endings import JobEndings
-from redbroker.app.jobs.job import Job, TryAgain
+from redbroker.app.jobs.failure_callbacks import FailureCallbacks
+from redbroker.app.jobs.job import Job, OnFailure, TryAgain
 from redbroker.app.jobs.job_results import encode_result, find_result_type, find_unstored_reason
 from redbroker.app.jobs.reporter import NO_ERROR
 from redbroker.app.jobs.signature import Signature, UnknownCall
 from redbroker.app.jobs.worker import ONLY
-from redbroker.app.retries import Retry
+from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX, Retry
+from redbroker.base.durations import JOB_WAIT_MS_MAX
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error, format_error_location
 from redbroker.base.folded_log import RateLimitedLog, Reminders
@@ -154,6 +157,15 @@ class JobProcessor:
         self._old_jobs_log = RateLimitedLog(log)
         self._reminders = Reminders(log)
         self.endings = JobEndings(queue, sender, store, chain=chain, reporter=reporter, outages=outages)
+        callbacks: dict[str | None, OnFailure | None] = {None: queue.on_failure}
+        callbacks.update((name, target.on_failure) for name, target in worker.targets.items())
+        self.failure_callbacks = FailureCallbacks(
+            callbacks,
+            chain,
+            sender.clock,
+            find_function=self.find_function,
+            decode=lambda record: self._decode(record)[1],
+        )
         self._last_unknown_job_ms = 0
         self.running_attempts = RunningAttempts()
         """The attempts at jobs with `result=` that run now."""
@@ -227,8 +239,7 @@ class JobProcessor:
             return
         if job.attempt > callee.retry.attempts:
             # The last allowed attempt has no stored outcome, for example because its process died.
-            await self.endings.bury_unfinished(record, attempt, job.attempt - 1, UnfinishedJob(job.attempt - 1))
-            job.finish()
+            await self._handle_unfinished(job, attempt, callee.retry)
             return
         if attempt is not None:
             self._warn_if_cancel_expired(record)
@@ -236,7 +247,7 @@ class JobProcessor:
             await job.confirm_lock()
         context = None
         if handler.needs_context:
-            context = Job(record, job.attempt, callee.name)
+            context = Job(record, job.attempt, callee.name, is_last_attempt=job.attempt >= callee.retry.attempts)
             context.followed = attempt
             context._expects_outage = functools.partial(self._outages.expects_outage, job, callee.retry)
         began_s = self._now_s()
@@ -373,7 +384,10 @@ class JobProcessor:
         with contextlib.suppress(ValueError, KeyError, TypeError):
             callee = self._single_callee or self._callees[parse_function_name(job.record.value)]
             callee.stats.add(duration_s=0.0, failed=True)
-        await self._handle_failure(job, attempt, self._queue.retry, error)
+        retry = self._queue.retry
+        if retry.attempts > USUAL_ATTEMPTS_MAX:  # further attempts would not make the job readable
+            retry = dataclasses.replace(retry, attempts=USUAL_ATTEMPTS_MAX)
+        await self._handle_failure(job, attempt, retry, error)
 
     def _warn_if_cancel_expired(self, record: ConsumerRecord) -> None:
         """Log a warning if a job is so old that Redis may have forgotten its cancellation.
@@ -415,6 +429,14 @@ class JobProcessor:
         reason_age_ms = now_ms - self._unknown_since_ms.get(reason, 0)  # a reason that was not noted counts as old
         return job_age_ms < DEPLOY_MS or reason_age_ms < DEPLOY_MS
 
+    async def _handle_unfinished(self, job: LockedJob, attempt: Attempt | None, retry: Retry) -> None:
+        """Make a dead letter of a job that has no attempt left. If it was cancelled, only finish it."""
+        error = UnfinishedJob(job.attempt - 1)
+        if await self.endings.bury_unfinished(job.record, attempt, job.attempt - 1, error):
+            await self.failure_callbacks.call_and_finish(job, retry.attempts, error)
+        else:
+            job.finish()
+
     async def _handle_failure(self, job: LockedJob, attempt: Attempt | None, retry: Retry, error: Exception) -> None:
         """Release a failed job for its next attempt, or make it a dead letter. If it was cancelled, only finish it."""
         attempt_number = job.attempt
@@ -432,16 +454,16 @@ class JobProcessor:
                 return
         if delay_ms is None:
             await self.endings.bury(record, attempt, attempt_number, error, retry)
-            job.finish()
+            await self.failure_callbacks.call_and_finish(job, retry.attempts, error)
             return
         self._chain.note_failure(record, error)
         job.finish("release", delay_ms)
         self._counts.retried += 1
         log.info(
-            "%s: attempt %d of %d failed, the next one is in %g s: %s%s",
+            "%s: attempt %d%s failed, the next one is in %g s: %s%s",
             job.name,
             attempt_number,
-            retry.attempts,
+            "" if retry.attempts == UNLIMITED_ATTEMPTS else f" of {retry.attempts}",
             delay_ms / 1000,
             format_error(error),
             format_error_location(error),
@@ -454,5 +476,5 @@ def choose_retry_delay_ms(retry: Retry, attempt_number: int, error: Exception) -
     if isinstance(error, TryAgain) and attempt_number < retry.attempts:
         return error.delay_ms
     if retry.again(attempt_number, error) and not isinstance(error, BrokenBatchError):
-        return round(retry.pause_s(attempt_number) * 1000)
+        return round(min(retry.pause_s(attempt_number) * 1000, JOB_WAIT_MS_MAX))
     return None

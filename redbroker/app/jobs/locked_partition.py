@@ -60,10 +60,11 @@ class LockedJob:
 
     `task` is the task that runs the job, or None while it waits. `since_s` is the time of the event loop at which the
     job began to wait; once it runs, it is the time at which it began to run. The lock was taken or last renewed no
-    earlier than `renewed_s`, by the app's clock.
+    earlier than `renewed_s`, by the app's clock. `follows_expired_lock` says that the lock before this one has
+    expired, for example because its process died.
     """
 
-    __slots__ = ("attempt", "partition", "record", "renewed_s", "since_s", "task")
+    __slots__ = ("attempt", "follows_expired_lock", "partition", "record", "renewed_s", "since_s", "task")
 
     def __init__(
         self, partition: LockedPartition, record: ConsumerRecord, attempt: int, since_s: float, renewed_s: float
@@ -73,6 +74,7 @@ class LockedJob:
         self.attempt = attempt
         self.since_s = since_s
         self.renewed_s = renewed_s
+        self.follows_expired_lock = False
         self.task: asyncio.Task[None] | None = None
 
     @property
@@ -220,6 +222,7 @@ class LockedPartition:
             # the old outcome must not be sent for it.
             self._unacknowledged.pop(offset, None)
         job = LockedJob(self, record, attempt, since_s, read_began_s)
+        job.follows_expired_lock = expired
         self.jobs[offset] = job
         return job
 
@@ -248,6 +251,11 @@ class LockedPartition:
         """Wait until all finished jobs are acknowledged."""
         if self._send_task is not None:
             await asyncio.wait({self._send_task})
+
+    async def wait_for_acknowledgement(self, offset: int) -> None:
+        """Wait until one finished job is acknowledged. `flush` may never return while other jobs keep ending."""
+        while offset in self._unacknowledged and self._send_task is not None:
+            await asyncio.wait({self._send_task}, timeout=RETRY_S)
 
     async def close(self) -> None:
         """Forget all jobs, and stop sending acknowledgements. The remaining locks expire in Redis by themselves."""

@@ -57,6 +57,7 @@ class ChildFunction:
     def __init__(self, queue: QueueOptions, name: str, target: Target, hooks: Sequence[Hook]) -> None:
         self._queue = queue
         self._name = name
+        self._attempts_max = target.retry.attempts
         self._signature = target.signature
         self._handler = Handler(target.function, kind=Job, signature=target.signature, hooks=hooks)
         if target.soft_timeout_s is not None:
@@ -69,7 +70,7 @@ class ChildFunction:
         """Run one job in the child. Return its encoded result, or no bytes if it was sent without `result=`."""
         if self.variables is not None:
             self.variables.apply_changes(changed_variables)
-        job = Job(record, attempt, self._name)
+        job = Job(record, attempt, self._name, is_last_attempt=attempt >= self._attempts_max)
         signature = self._signature
         value = self._queue.topic.decode(record).value if signature is None else signature.decode(record.value)
         job.followed = ChildAttempt(report_progress) if wants_result(record) else None

@@ -6,14 +6,17 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING
 
+from redbroker.app.retries import USUAL_ATTEMPTS_MAX
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.shares.limits import NO_LIMIT
+from redbroker.engine.shares.reader import ShareRules
 from redbroker.jobs.changes import STORE_TIMEOUT_S
 from redbroker.jobs.repeated import call_with_retries
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.worker import Target, Worker
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.jobs.store import QueueStore
 
 LIMIT_OPTIONS = "rate= or max_running="
@@ -49,6 +52,21 @@ async def check_limits_supported(store: QueueStore, queue: QueueOptions, workers
             if error.code is not ErrorCode.UNSUPPORTED_VERSION:
                 raise
             raise build_unsupported_error(queue.name, KEY_LIMIT_OPTION if has_keys else LIMIT_OPTIONS) from None
+
+
+async def check_attempts_supported(store: QueueStore, queue: QueueOptions, worker: Worker, topic: Topic) -> None:
+    """Raise ValueError if the workers of RedBroker are too old for the number of attempts that this process allows."""
+    limits = queue.build_share_limits(*worker.attempt_limits)
+    if limits.attempts_max <= USUAL_ATTEMPTS_MAX:
+        return
+    rules = ShareRules(limits, committed=True)
+    reader = store.create_reader("start", lambda: rules, on_dead=lambda share, ranges: None, now_s=lambda: 0.0)
+    try:
+        [result] = await reader.read([(topic, 0)], max_records=0, max_bytes=0)  # it locks no job
+    finally:
+        await reader.close()
+    if isinstance(result, KafkaError) and result.code is ErrorCode.INVALID_REQUEST:
+        raise build_unsupported_error(queue.name, f"more than {USUAL_ATTEMPTS_MAX} attempts")
 
 
 async def prepare_kafka_group(

@@ -37,7 +37,12 @@ from redbroker.app.jobs.checked_options import (
 from redbroker.app.jobs.declaration import FunctionDeclaration
 from redbroker.app.jobs.job_keys import build_missing_key_error
 from redbroker.app.jobs.job_results import find_result_type
-from redbroker.app.jobs.plain import build_unsupported_error, check_limits_supported, prepare_kafka_group
+from redbroker.app.jobs.plain import (
+    build_unsupported_error,
+    check_attempts_supported,
+    check_limits_supported,
+    prepare_kafka_group,
+)
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.app.jobs.stores import has_only_kafka_apis, uses_workers
 from redbroker.app.jobs.waiting_jobs import WaitingJobs
@@ -71,7 +76,7 @@ if TYPE_CHECKING:
 
     from redbroker.app.calls.handler_types import WorkerDecorator
     from redbroker.app.jobs.function import JobFunction
-    from redbroker.app.jobs.job import Job
+    from redbroker.app.jobs.job import Job, OnFailure
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import Sent
@@ -156,6 +161,7 @@ class Queue(Generic[V]):
         timeout_s: Duration | None = None,
         drain_s: Duration = DRAIN_S,
         own_process: bool = False,
+        on_failure: OnFailure | None = None,
         soft_timeout_s: Duration | None = None,
     ) -> Any:
         """Register the function that runs all jobs of this queue. Use it as a decorator, with or without arguments.
@@ -173,6 +179,8 @@ class Queue(Generic[V]):
         drain_s      time limit for running jobs when the app stops. Then they are cancelled, and another process runs
                      them again
         own_process  run a synchronous function in child processes, which a cancellation kills
+        on_failure   is called as `on_failure(job, value, error)` when a job has failed for good. Default: as for the
+                     queue
         soft_timeout_s  with `own_process`: after this time, the function gets `SoftTimeout`, and can clean up
 
         Raises TypeError if the function cannot be called with the values of this queue, ValueError if an argument is
@@ -210,6 +218,7 @@ class Queue(Generic[V]):
                 self.options.retry,
                 parse_time_limit_s(timeout_s),
                 own_process=own_process,
+                on_failure=self.options.on_failure if on_failure is None else on_failure,
                 soft_timeout_s=parse_soft_timeout_s(soft_timeout_s),
             )
             worker = Worker(concurrency, to_seconds("drain_s", drain_s), {ONLY: target})
@@ -379,7 +388,7 @@ class Queue(Generic[V]):
         buffer = self.sender.results
         job_id = new_id() if buffer is None else buffer.new_job_id()
         job_headers = [(ID_HEADER, job_id)]
-        if expiry is not None:
+        if expiry is not None or start.is_later:
             job_headers += build_time_headers(options, self.sender.clock.now_ms())
         origin = None
         if keep_ms:
@@ -491,7 +500,7 @@ class Queue(Generic[V]):
                 "tz": tz,
                 "skip_if_busy": skip_if_busy,
                 "unique": unique,
-                **({} if expires is None else {"expires": expires}),
+                "expires": expires,
             }
         )
 
@@ -561,6 +570,9 @@ class Queue(Generic[V]):
         if store.has_only_kafka_apis:
             return
         await check_limits_supported(store, self.options, self.workers)
+        if self.workers and uses_workers(self.sender):
+            topic = await self.sender.ensure_topic(self.name)
+            await check_attempts_supported(store, self.options, self.workers[0], topic)
         await self._warn_of_old_schedules()
         stored_configs = await store.load_configs()
         missing_configs = {

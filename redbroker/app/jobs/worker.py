@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.handler import Handler
-from redbroker.app.jobs.job import Job
-from redbroker.app.retries import ATTEMPTS_MAX, Retry, check_job_retry
+from redbroker.app.jobs.failure_callbacks import EXTRA_DELIVERIES, check_on_failure
+from redbroker.app.jobs.job import Job, OnFailure
+from redbroker.app.retries import USUAL_ATTEMPTS_MAX, Retry, check_job_retry
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers
 from redbroker.engine.shares.limits import NO_LIMIT, WHOLE_QUEUE, Limit
@@ -45,11 +46,13 @@ class Target:
     own_process: bool = False
     has_result: bool = False
     limit: Limit = NO_LIMIT
+    on_failure: OnFailure | None = None
     soft_timeout_s: float | None = None
     key: KeyTemplate | None = None
 
     def __post_init__(self) -> None:
         check_job_retry(self.retry)
+        check_on_failure(self.on_failure)
         if not isinstance(self.own_process, bool):
             raise TypeError(f"own_process = {self.own_process!r} is wrong: True or False. `concurrency` is the number.")
         # This raises TypeError if the function cannot be called.
@@ -80,6 +83,11 @@ class Target:
                 f" ({self.timeout_s:g}). Fix: make timeout_s longer. Both count from the start of the attempt."
             )
 
+    @property
+    def deliveries_max(self) -> int:
+        """How often a process may need to lock one of its jobs."""
+        return self.retry.attempts if self.on_failure is None else self.retry.attempts + EXTRA_DELIVERIES
+
 
 @dataclass(frozen=True)
 class Worker:
@@ -98,17 +106,19 @@ class Worker:
     def attempt_limits(self) -> tuple[int, int]:
         """Two limits for Redis: the most attempts of any job, and the lowest attempt number that can be a job's last.
 
-        With the one function of `@queue.worker`, both are the attempts of its `Retry`.
+        With the one function of `@queue.worker`, Redis allows the attempts of its `Retry`. With `@queue.function`, it
+        allows at least `USUAL_ATTEMPTS_MAX`, and each process enforces the attempts of each function itself, because
+        another version of the app may allow more.
 
-        With `@queue.function`, Redis allows `ATTEMPTS_MAX`, and each process enforces the attempts of each function
-        itself, because another version of the app may allow more. Redis uses the second limit to hand out a job alone
-        in its last attempt. It does that only for a limit above 2 (see acquire.lua), so lower ones are left out.
+        Redis uses the second limit to hand out a job alone in its last attempt. It does that only for a limit above 2
+        (see acquire.lua), so lower ones are left out.
         """
-        attempt_counts = [target.retry.attempts for target in self.targets.values()]
+        attempt_counts = [min(target.retry.attempts, USUAL_ATTEMPTS_MAX) for target in self.targets.values()]
+        delivery_counts = [target.deliveries_max for target in self.targets.values()]
         if ONLY in self.targets:
-            return attempt_counts[0], attempt_counts[0]
-        earliest_last_attempt = min((count for count in attempt_counts if count > 2), default=ATTEMPTS_MAX)
-        return ATTEMPTS_MAX, earliest_last_attempt
+            return delivery_counts[0], attempt_counts[0]
+        earliest_last_attempt = min((count for count in attempt_counts if count > 2), default=USUAL_ATTEMPTS_MAX)
+        return max([USUAL_ATTEMPTS_MAX, *delivery_counts]), earliest_last_attempt
 
     def collect_limits(self, queue_limit: Limit) -> dict[str, Limit]:
         """Return the limit of `WHOLE_QUEUE`, and then those of the functions; nothing if there is no limit at all.

@@ -77,7 +77,6 @@ Range = API.response.struct("partitions.ranges")
 UNKNOWN = -1
 RECORDS_MAX = 20_000
 BYTES_MAX = 4 << 20
-ATTEMPTS_MAX = 25
 READERS_MAX = 4
 """A connection keeps its last readers, so that the cached state of their partitions is not freed."""
 
@@ -170,9 +169,9 @@ def build_reader(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareRea
     check_member(queue, request.member_id)
     is_lock_valid = 0 < request.lock_ms <= JOB_WAIT_MS_MAX
     # `alone_from` is the first attempt that can be the last one of a job.
-    are_attempts_valid = 0 < request.alone_from <= request.attempts_max <= ATTEMPTS_MAX
+    are_attempts_valid = 0 < request.alone_from <= request.attempts_max
     if not is_lock_valid or not are_attempts_valid:
-        raise KafkaError(ErrorCode.INVALID_REQUEST, f"A job needs a lock, and 1 to {ATTEMPTS_MAX} attempts.")
+        raise KafkaError(ErrorCode.INVALID_REQUEST, "A job needs a lock, and at least 1 attempt.")
     in_flight_max = max(1, min(request.in_flight_max, IN_FLIGHT_MAX))
     limits = ShareLimits(
         lock_ms=request.lock_ms,

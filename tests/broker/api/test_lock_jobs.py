@@ -39,7 +39,7 @@ async def test_wrong_requests_lock_nothing(worker: DirectWorker, shop: Team) -> 
     own = [Partition(shop.topic.id, 0)]
     assert (await bank.lock(queue="shop.jobs", partitions=own)).error_code == ErrorCode.GROUP_AUTHORIZATION_FAILED
     assert (await bank.lock(partitions=own)).error_code == ErrorCode.UNKNOWN_TOPIC_ID
-    for wrong in ({"lock_ms": 0}, {"lock_ms": 2**62}, {"attempts_max": 26}, {"member_id": ""}, {"partitions": own * 2}):
+    for wrong in ({"lock_ms": 0}, {"lock_ms": 2**62}, {"attempts_max": 0}, {"member_id": ""}, {"partitions": own * 2}):
         assert (await shop.lock(**wrong)).error_code == ErrorCode.INVALID_REQUEST
     assert only(await shop.lock(), "partitions", "ranges").first_offset == 0
 
