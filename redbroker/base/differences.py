@@ -53,8 +53,8 @@ def iter_differences(sent: Any, read: Any, path: str = "", *, defaults: bool = F
     if defaults and isinstance(sent, Mapping) and isinstance(read, dict):
         sent = {key: _simplify(item) for key, item in sent.items() if key != "-type" or key in read}
         read = {key: _simplify(item) for key, item in read.items() if key in sent}
-    sent_parts = _get_parts(sent)
-    read_parts = _get_parts(read)
+    sent_parts = get_parts(sent)
+    read_parts = get_parts(read)
     if type(sent) is not type(read) or sent_parts is None or read_parts is None:
         if description := _compare_as_whole(sent, read, path):
             yield Difference(sent, read, description)
@@ -90,7 +90,7 @@ def _simplify(value: Any) -> Any:
     return value.value if isinstance(value, Enum) else value
 
 
-def _get_parts(value: Any) -> Mapping[Any, Any] | None:
+def get_parts(value: Any) -> Mapping[Any, Any] | None:
     """Return the parts of a value by name or index; None if it can only be compared as a whole."""
     if isinstance(value, BaseModel):
         encoded = [name for name, field in type(value).model_fields.items() if not field.exclude]

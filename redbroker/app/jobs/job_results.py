@@ -1,6 +1,7 @@
 """What the job's function returned or raised, as the sender of the job receives it.
 
 =<JSON>       it returned this value; nothing for None
+=~<JSON>      it returned this value, which needs tagged JSON
 !<text>       it raised this error in its last attempt
 """
 
@@ -11,6 +12,7 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, get_args, get_origin
 
+from redbroker.app.jobs.value_codec import ValueCodec, has_form_as_lists
 from redbroker.base.callables import resolve_signature
 from redbroker.base.error_text import format_error
 from redbroker.client.serializers import JSON, make_serializer
@@ -27,13 +29,13 @@ __all__ = [
 ]
 
 VALUE_PREFIX = b"="
+TAGGED_PREFIX = b"=~"  # the scripts in Redis know a success by its "=", and no JSON begins with "~"
 ERROR_PREFIX = b"!"
 """The first byte of a stored result says whether a value in JSON or an error message follows."""
 BYTES_MAX = 1 << 20
 SUCCEEDED_BUT = "The job has succeeded, but"
 UNSTORED_PREFIX = ERROR_PREFIX + SUCCEEDED_BUT.encode()
 """The beginning of the stored error of a function that has returned a value which cannot be stored."""
-JSON_ADVICE = "For bytes, return a string: base64.b64encode(data).decode(). For NaN or infinity, return None."
 UNTYPED = (type(None), Any, inspect.Signature.empty)
 
 
@@ -60,22 +62,45 @@ def get_result_serializer(result_type: Any) -> Serde:
     return JSON if result_type in (Any, str, bytes) else make_serializer(result_type)
 
 
+@functools.lru_cache(maxsize=256)
+def get_result_codec(result_type: Any) -> ValueCodec:
+    """Return the codec for results that need tagged JSON. Raises ValueError if no value of this type can be stored."""
+    try:
+        return ValueCodec(result_type)
+    except Exception:
+        raise ValueError(
+            f"JSON cannot store the type {result_type}. Fix: annotate and return a dict, a list, a str or an id."
+        ) from None
+
+
+def encode_value(value: Any, result_type: Any) -> tuple[bytes, bytes]:
+    """Return the prefix and the JSON of a result. Raises RefusedValue or ValueError if it cannot be stored."""
+    try:
+        plain = get_result_serializer(value.__class__ if result_type is Any else result_type).encode(value)
+    except Exception:  # the codec says what is wrong
+        plain = None
+    if plain is None or has_form_as_lists(value, plain):
+        tagged = get_result_codec(result_type).encode_tagged(value, "result", plain)
+        if tagged is not None:
+            return TAGGED_PREFIX, tagged
+    assert plain is not None
+    return VALUE_PREFIX, plain
+
+
 def encode_result(value: Any, result_type: Any) -> bytes:
     """Return a result in its stored form. If it is too large or cannot be encoded, return an error that says why."""
     if value is None:
         return VALUE_PREFIX
     try:
-        encoded = get_result_serializer(value.__class__ if result_type is Any else result_type).encode(value)
+        prefix, encoded = encode_value(value, result_type)
     except Exception as error:
-        reason = str(error).removesuffix(".")
-        return encode_error(f"{SUCCEEDED_BUT} its result cannot be stored: {reason}. {JSON_ADVICE}")
-    assert encoded is not None
+        return encode_error(f"{SUCCEEDED_BUT} its result cannot be stored: {error}")
     if len(encoded) > BYTES_MAX:
         return encode_error(
             f"{SUCCEEDED_BUT} its result has {len(encoded):,} bytes, and at most {BYTES_MAX:,} are stored."
             " Fix: store it elsewhere, such as in a file, and return its name."
         )
-    return VALUE_PREFIX + encoded
+    return prefix + encoded
 
 
 def find_unstored_reason(stored: bytes) -> str | None:
@@ -102,6 +127,8 @@ def decode_result(stored: bytes, result_type: Any) -> Any:
     """Return the value of a stored result. Raises JobError if it is an error, or has an unknown format."""
     if stored.startswith(ERROR_PREFIX):
         raise JobError(stored[1:].decode(errors="replace"))
+    if stored.startswith(TAGGED_PREFIX):
+        return get_result_codec(result_type).decode_tagged(stored.removeprefix(TAGGED_PREFIX))
     if not stored.startswith(VALUE_PREFIX):
         raise JobError(f"{SUCCEEDED_BUT} only a later version of RedBroker can read its result")
     if stored == VALUE_PREFIX:  # the function has returned None

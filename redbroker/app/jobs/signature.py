@@ -3,7 +3,7 @@
     resize.send(7, width=100)  ─►  {"function":"resize","arguments":{"image":7,"width":100}}
 
 Arguments are stored by name, and only if the sender has passed them. So a later version of the function can have them
-in another order, and can have more with a default.
+in another order, and can have more with a default. If plain JSON would change an argument, see tagged_arguments.py.
 """
 
 from __future__ import annotations
@@ -15,14 +15,18 @@ from collections.abc import Callable, Collection, Mapping
 from types import UnionType
 from typing import Annotated, Any, Union, get_args, get_origin
 
-from pydantic import GetPydanticSchema, PlainSerializer, PlainValidator, TypeAdapter, ValidationError
+from pydantic import GetPydanticSchema, TypeAdapter, ValidationError
 from pydantic.fields import FieldInfo
-from pydantic_core import core_schema
+from pydantic_core import core_schema, to_json
 
 from redbroker.app.jobs.job import Job
+from redbroker.app.jobs.tagged_arguments import TaggedArguments
+from redbroker.app.jobs.tagged_json import RefusedValue
+from redbroker.app.jobs.value_codec import SERIALIZER_OPTIONS, has_form_as_lists
+from redbroker.app.jobs.value_schemas import build_plain_schema, has_open_type
 from redbroker.base.callables import check_callable, is_decorated, resolve_signature, unwrap_layers
 from redbroker.base.differences import describe_difference
-from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, has_structs, make_adapter
+from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, make_adapter
 
 __all__ = ["Signature", "UnknownCall"]
 
@@ -64,6 +68,7 @@ class Signature:
         self._var_keyword = names_by_kind.get(Parameter.VAR_KEYWORD)  # the name of **kwargs
         self._needs_positions = Parameter.POSITIONAL_ONLY in names_by_kind or self._var_positional is not None
         self._passed_by_position = self._choose_passed_by_position(parameters)
+        self._stored_parameters: dict[str, Parameter] = {}  # building `_adapter` fills it
         self._check_parameters(parameters)
         check_callable(function, name, self._sent_signature.parameters.values())
         # Build the adapter now, so that a wrong type fails early. But the type of an annotation that is still a string
@@ -162,7 +167,7 @@ class Signature:
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
         """Return the value of a job that calls the function with these arguments.
 
-        The JSON is decoded again as a check. Raises TypeError unless a worker would get equal arguments.
+        The JSON is decoded again as a check. Raises TypeError if an argument does not fit, or cannot be stored.
         """
         # This shortcut names the arguments of a simple call. `name_arguments` handles all others, but is slower.
         arguments = dict(zip(self._positional_names, args, strict=False), **kwargs)
@@ -171,25 +176,26 @@ class Signature:
             arguments = self.name_arguments(args, kwargs)
         call = {"function": self._name, "arguments": arguments}
         serializer = self._adapter.serializer
-        first_problem = None
-        # Some models decode to an equal value only with other options of the serializer, so try three combinations.
-        for by_alias, round_trip in (True, False), (True, True), (False, True):
+        for by_alias, round_trip in SERIALIZER_OPTIONS:
             try:
                 value = serializer.to_json(call, by_alias=by_alias, warnings=False, round_trip=round_trip)
-                problem = describe_difference(arguments, self.decode(value))
-            except UnknownCall as error:
-                problem = explain_mismatch(error.__cause__)
-            except Exception as error:
-                problem = describe_error(error)
-            if problem is None:
+                is_equal = describe_difference(arguments, self.decode(value)) is None
+            except Exception:  # `_encode_tagged` says what is wrong
+                is_equal = False
+            if is_equal and not (self._has_open_type and has_form_as_lists(arguments, value)):
                 return value
-            first_problem = first_problem or problem
-        self.name_arguments(args, kwargs)  # if an argument is missing or unknown, this raises a clearer error
-        raise TypeError(
-            f"A service would not call {self._name} with these arguments: {first_problem}. Fix: pass values of the"
-            " annotated types, or annotate the exact type. Else pass what JSON has: a list for a tuple, str(…) for a"
-            f" UUID. A type that is imported under TYPE_CHECKING counts as none.{self._advice}"
-        )
+        return self._encode_tagged(self.name_arguments(args, kwargs))
+
+    def _encode_tagged(self, arguments: dict[str, Any]) -> bytes:
+        """Return the value of a job whose arguments need more than plain JSON. Raises TypeError if one is refused."""
+        try:
+            value = to_json({"function": self._name, "arguments": self._tagged_arguments.encode(arguments)})
+            self.decode(value)  # the whole has more levels than each argument
+        except (RefusedValue, UnknownCall, ValueError) as error:
+            raise TypeError(
+                f"A service would not call {self._name} with these arguments: {error}{self._advice}"
+            ) from None
+        return value
 
     def decode(self, value: bytes) -> dict[str, Any]:
         """Return the arguments in the value of a job, by name.
@@ -199,14 +205,24 @@ class Signature:
         try:
             call: dict[str, Any] = self._adapter.validator.validate_json(value, **BY_ALIAS_OR_NAME)
         except ValidationError as error:
-            if error.errors()[0]["type"] == "json_invalid":
-                raise ValueError(f"The job is not JSON: {describe_error(error)}.") from None
-            problem = explain_mismatch(error)
-            raise UnknownCall(f"The arguments do not fit {self._name}: {problem}.{self._advice}") from error
+            call = {"arguments": self._decode_tagged(value, error)}
         arguments: dict[str, Any] = call["arguments"]
         if self.supplied and not self.supplied.isdisjoint(arguments):  # only `**kwargs` lets such a name pass
             raise UnknownCall(f"The arguments do not fit {self._name}: the job has one that is in `supplied`.")
         return arguments
+
+    def _decode_tagged(self, value: bytes, plain_error: ValidationError) -> dict[str, Any]:
+        """Return the arguments of a job that could not be read as plain JSON. Raises as `decode` does."""
+        problem = plain_error.errors()[0]
+        if problem["type"] == "json_invalid":
+            raise ValueError(f"The job is not JSON: {describe_error(plain_error)}.") from None
+        cause: ValueError = plain_error
+        if problem["loc"] == ("arguments",) and isinstance(problem["input"], list):
+            try:
+                return self._tagged_arguments.decode(problem["input"])
+            except ValueError as error:
+                cause = error
+        raise UnknownCall(f"The arguments do not fit {self._name}: {explain_mismatch(cause)}.{self._advice}") from cause
 
     def bind(self, arguments: dict[str, Any], job: Job | None) -> tuple[list[Any], dict[str, Any]]:
         """Return the `args` and `kwargs` for a call of the function, with `job` if it has such a parameter.
@@ -242,6 +258,16 @@ class Signature:
         """The adapter of pydantic that encodes and validates the value of a job."""
         return make_adapter(Annotated[Any, GetPydanticSchema(self._build_job_schema)])
 
+    @functools.cached_property
+    def _has_open_type(self) -> bool:
+        """Whether some part of an argument can have any type."""
+        return has_open_type(self._adapter.core_schema)
+
+    @functools.cached_property
+    def _tagged_arguments(self) -> TaggedArguments:
+        """The codecs of the single parameters. Most functions never need them."""
+        return TaggedArguments(self._stored_parameters.values())
+
     def _build_job_schema(self, _source_type: Any, handler: Any) -> core_schema.CoreSchema:
         """Return pydantic's schema for `{"function": …, "arguments": {…}}`. `handler` generates those of the types."""
         fields = {}
@@ -251,6 +277,7 @@ class Signature:
             schema = self._build_parameter_schema(parameter, resolved_parameters[parameter.name].annotation, handler)
             if schema is None:
                 continue
+            self._stored_parameters[parameter.name] = resolved_parameters[parameter.name]
             if parameter.kind is Parameter.VAR_KEYWORD:
                 extra_keywords_schema = schema
             elif parameter.kind is Parameter.VAR_POSITIONAL:
@@ -281,14 +308,14 @@ class Signature:
         if annotation is Parameter.empty or isinstance(annotation, str):
             annotation = Any
         try:
-            return make_numbers_strict(handler.generate_schema(adapt_msgspec_structs(annotation)))
+            return build_plain_schema(annotation, handler)
         except Exception:
             if isinstance(self._function, functools.partial) and parameter.name in self._function.keywords:
                 return None
             raise TypeError(
                 f"A job cannot have the parameter `{parameter}` of {self._name}: JSON cannot store this type. Fix:"
                 " pass an id, or use a dataclass or a pydantic model whose types are not under TYPE_CHECKING."
-                + self._advice
+                " For a kind of dict, list or string, annotate `dict`, `list` or `str`." + self._advice
             ) from None
 
 
@@ -299,33 +326,6 @@ def is_job_annotation(annotation: Any) -> bool:
         # name before it, or in quotes.
         return re.fullmatch(r"'?(\w+\.)*(Optional\[)?(\w+\.)*Job(\]| \| None)?'?", annotation) is not None
     return annotation is Job or (get_origin(annotation) in (Union, UnionType) and Job in get_args(annotation))
-
-
-def make_numbers_strict(schema: Any) -> Any:
-    """Return a copy of a pydantic schema that converts nothing to a number or bool, such as "007" to 7.
-
-    This also applies inside unions and containers. Classes keep their own rules.
-    """
-    if isinstance(schema, list):
-        return [make_numbers_strict(item) for item in schema]
-    if not isinstance(schema, dict):
-        return schema
-    if schema["type"] in ("int", "float", "bool"):
-        return schema | {"strict": True}
-    if schema["type"] not in ("nullable", "union", "list", "tuple", "set", "frozenset", "dict"):
-        return schema
-    nested_keys = schema.keys() & {"schema", "choices", "items_schema", "values_schema"}
-    return schema | {key: make_numbers_strict(schema[key]) for key in nested_keys}
-
-
-def adapt_msgspec_structs(annotation: Any) -> Any:
-    """Return an annotation that pydantic can use: if it contains structs of msgspec, msgspec converts the values."""
-    if not has_structs(annotation):
-        return annotation
-    import msgspec
-
-    decode = PlainValidator(lambda value: msgspec.json.decode(msgspec.json.encode(value), type=annotation))
-    return Annotated[Any, decode, PlainSerializer(msgspec.to_builtins)]
 
 
 def explain_mismatch(error: Any) -> str:

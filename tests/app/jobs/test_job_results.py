@@ -1,6 +1,5 @@
 """If a result cannot be stored, both its sender and the log of the service learn why, and what to do."""
 
-import math
 from typing import Any
 
 import pytest
@@ -11,9 +10,7 @@ from redbroker import JobError, RedBroker
 @pytest.mark.parametrize(
     ("value", "fix"),
     [
-        pytest.param(b"\x89PNG", "base64", id="bytes"),
-        pytest.param({"image": b"\x89PNG"}, "base64", id="nested bytes"),
-        pytest.param(math.nan, "For NaN or infinity, return None", id="NaN"),
+        pytest.param({"owner": object()}, "result.owner is of type object", id="object"),
         pytest.param("a" * (1 << 20), "Fix: store it elsewhere", id="too large"),
     ],
 )

@@ -94,13 +94,10 @@ def test_decorated_functions_and_names_that_only_type_checkers_know() -> None:
         ((1,), {"image": 1}, "multiple values for argument 'image'"),
         ((1,), {"height": 1}, "unexpected keyword argument 'height'"),
         (("7",), {}, "image: Input should be a valid integer"),
-        ((1,), {"plain": [(1, 2)]}, "plain.0 is of type tuple and would be read as list.* a list for a tuple"),
         (("secret",), {}, "image: Input should be a valid integer"),
         ((None,), {}, "image: Input should be a valid integer"),
         ((1, 0), {}, "width: Input should be greater than 0"),
-        ((1,), {"plain": UUID(int=1)}, "plain is of type UUID and would be read as str. Fix: pass values"),
-        ((1,), {"plain": {1: 2}}, "plain would be read with other keys"),
-        ((1,), {"plain": threading.Lock()}, "Unable to serialize unknown type"),
+        ((1,), {"plain": threading.Lock()}, "plain is of type lock, which cannot be stored"),
     ],
 )
 def test_wrong_arguments_are_rejected_by_the_sender(args: Any, kwargs: Any, text: str) -> None:

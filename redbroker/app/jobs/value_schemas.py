@@ -1,0 +1,94 @@
+"""Builds and inspects pydantic's schemas for the arguments and results of jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Annotated, Any
+
+from pydantic import PlainSerializer, PlainValidator
+from pydantic_core import core_schema
+
+from redbroker.client.serializers import has_structs
+
+CONTAINERS = ("nullable", "union", "list", "tuple", "set", "frozenset", "dict")
+
+
+def build_plain_schema(annotation: Any, handler: Any) -> Any:
+    """Return the schema that writes and reads plain JSON. If the type has structs of msgspec, msgspec converts it."""
+    if has_structs(annotation):
+        import msgspec
+
+        decode = PlainValidator(lambda value: msgspec.json.decode(msgspec.json.encode(value), type=annotation))
+        return handler.generate_schema(Annotated[Any, decode, PlainSerializer(msgspec.to_builtins)])
+    return rewrite_schema(handler.generate_schema(annotation), make_number_strict)
+
+
+def build_tagged_schema(annotation: Any, handler: Any) -> Any:
+    """Return the schema that checks the Python values which were read from tagged JSON."""
+    if has_structs(annotation):
+        import msgspec
+
+        return core_schema.no_info_plain_validator_function(lambda value: msgspec.convert(value, type=annotation))
+    return rewrite_schema(build_plain_schema(annotation, handler), keep_collection)
+
+
+def rewrite_schema(schema: Any, rewrite: Callable[[Any], Any]) -> Any:
+    """Return a copy of a schema with `rewrite` applied inside unions and containers. Classes keep their own rules."""
+    if isinstance(schema, list):
+        return [rewrite_schema(item, rewrite) for item in schema]
+    if not isinstance(schema, dict):
+        return schema
+    if schema["type"] not in CONTAINERS:
+        return rewrite(schema)
+    nested_keys = schema.keys() & {"schema", "choices", "items_schema", "values_schema"}
+    return schema | {key: rewrite_schema(schema[key], rewrite) for key in nested_keys}
+
+
+def make_number_strict(schema: Any) -> Any:
+    """Return a schema that converts nothing to a number or bool, such as "007" to 7."""
+    return schema | {"strict": True} if schema["type"] in ("int", "float", "bool") else schema
+
+
+def keep_collection(schema: Any) -> Any:
+    """Return a schema in which an `Iterable` remains its collection. Pydantic would make it an iterator."""
+    if schema["type"] != "generator":
+        return schema
+    item = rewrite_schema(schema.get("items_schema", core_schema.any_schema()), keep_collection)
+    return core_schema.union_schema(
+        [
+            core_schema.list_schema(item),
+            core_schema.tuple_schema([item], variadic_item_index=0),
+            core_schema.set_schema(item),
+            core_schema.frozenset_schema(item),
+        ]
+    )
+
+
+def has_open_type(schema: Any) -> bool:
+    """Return whether some part of a schema may accept values of all types, as in `dict[str, Any]`."""
+    return any(part["type"] in ("any", "function-plain") for part in iter_schemas(schema))
+
+
+def list_classes(schema: Any) -> list[type]:
+    """Return the enums, dataclasses and models that a schema names."""
+    classes = []
+    for part in iter_schemas(schema):
+        if part["type"] in ("enum", "dataclass", "model"):
+            classes.append(part["cls"])
+        elif part["type"] == "literal":
+            classes += map(type, part["expected"])
+    return classes
+
+
+def iter_schemas(schema: Any) -> Iterator[dict[str, Any]]:
+    """Yield a schema and all schemas in it that validate values."""
+    children: Any = ()
+    if isinstance(schema, list | tuple):
+        children = schema
+    elif isinstance(schema, dict) and isinstance(schema.get("type"), str):
+        yield schema
+        children = [schema[key] for key in schema if key not in ("serialization", "metadata", "default")]
+    elif isinstance(schema, dict):  # fields by name
+        children = schema.values()
+    for child in children:
+        yield from iter_schemas(child)
