@@ -24,6 +24,9 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.job_results import JobError as JobError
     from redbroker.app.jobs.sent_job import JobStatus as JobStatus
     from redbroker.app.jobs.sent_job import SentJob as SentJob
+    from redbroker.app.jobs.sets.job_set import JobSet as JobSet
+    from redbroker.app.jobs.sets.status import JobSetMember as JobSetMember
+    from redbroker.app.jobs.sets.status import JobSetStatus as JobSetStatus
     from redbroker.app.outbox.tables import outbox_tables as outbox_tables
     from redbroker.app.retries import Retry as Retry
     from redbroker.base.errors import ErrorCode as ErrorCode
@@ -78,6 +81,9 @@ HOMES = {
     "Job": "redbroker.app.jobs.job",
     "JobError": "redbroker.app.jobs.job_results",
     "JobFunction": "redbroker.app.jobs.function",
+    "JobSet": "redbroker.app.jobs.sets.job_set",
+    "JobSetMember": "redbroker.app.jobs.sets.status",
+    "JobSetStatus": "redbroker.app.jobs.sets.status",
     "JobStatus": "redbroker.app.jobs.sent_job",
     "JsonSchema": "redbroker.schemas.json_schema",
     "KafkaError": "redbroker.base.errors",

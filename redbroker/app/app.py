@@ -32,6 +32,7 @@ from redbroker.app.jobs.limits import parse_limit
 from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
+from redbroker.app.jobs.sets.job_set import JobSet
 from redbroker.app.retries import Retry
 from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import runs_in_app_loop
@@ -299,6 +300,13 @@ class RedBroker(StreamSources, EarlierAttributes):
         if self._declared.unsent_jobs is not None:
             return self._declared.unsent_jobs.get_job(str(id))
         return SentJob(str(id), self._sender)
+
+    def job_set(self, id: str) -> JobSet:
+        """Return the job set with this id, for its `status`, `members` and `cancel`. This call sends no request.
+
+        status = await app.job_set(set_id).status()
+        """
+        return JobSet(self._sender, str(id))
 
     def outbox(
         self, database: Any, *, poll: Duration | None = "20ms", lock: Duration = "10s", strict: bool = False

@@ -17,7 +17,8 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from redbroker.app.app import RedBroker
-from redbroker.app.jobs.job import PROGRESS_BYTES_MAX, Job, TryAgain, parse_result_keep_ms
+from redbroker.app.jobs.checked_options import parse_result_keep_ms
+from redbroker.app.jobs.job import PROGRESS_BYTES_MAX, Job, TryAgain
 from redbroker.app.jobs.job_results import encode_result
 from redbroker.app.jobs.sent_job import JobStatus
 from redbroker.app.jobs.signature import Signature

@@ -31,9 +31,9 @@ class Expiry(NamedTuple):
         """Return the header for a job that can start at `due_ms`."""
         return EXPIRES_HEADER, str(self.at_ms or due_ms + self.after_ms)
 
-    def build_schedule_header(self) -> tuple[str, str]:
-        """Return the header for the jobs of a schedule."""
-        return EXPIRES_HEADER, f"+{self.after_ms}"
+    def build_undated_header(self) -> tuple[str, str]:
+        """Return the header for a job that gets its time later, in a schedule or a set."""
+        return EXPIRES_HEADER, str(self.at_ms) if self.at_ms else f"+{self.after_ms}"
 
 
 def parse_expiry(expires: Duration | datetime) -> Expiry:

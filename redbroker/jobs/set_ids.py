@@ -47,6 +47,11 @@ class SetId(NamedTuple):
         return SET_HEADER, f"{self} {token}".rstrip()
 
 
+def has_set(record: ConsumerRecord) -> bool:
+    """Return whether a job has the header of a set. Each job with options asks this, so it parses nothing."""
+    return SET_HEADER in dict(record.headers)
+
+
 def read_set_header(record: ConsumerRecord) -> tuple[SetId, str] | None:
     """Return the set of a job and its token there. Return None if it has no set, or only a copy of the header."""
     header = dict(record.headers).get(SET_HEADER)

@@ -48,6 +48,7 @@ INTERNAL = {
     "Job": "followed",
     "Inbox": "__init__",
     "JobFunction": "__init__ queue signature",
+    "JobSet": "__init__",
     "KeyContext": "__init__ is_by_clock timer",
     "Operation": "arguments code keep named place",
     "Outbox": "__init__",

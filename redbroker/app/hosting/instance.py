@@ -98,7 +98,7 @@ class Instance:
         self.failures = failures
         self._is_shared = is_shared
         self._only_queues = only_queues
-        self._processes = OwnProcesses(declared.hooks)
+        self._processes = OwnProcesses(declared.hooks, declared.sender)
         self._stack: contextlib.AsyncExitStack | None = None
         self.supervisor = Supervisor()
         self._restartable_runners: list[RestartableRunner] = []

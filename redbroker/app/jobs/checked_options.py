@@ -7,10 +7,10 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.app.jobs.job import parse_result_keep_ms
 from redbroker.base.durations import Duration, to_ms
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
+from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.expiry import Expiry, parse_expiry
 from redbroker.jobs.option_rules import check_unique, check_unique_until, find_unique_key_error, find_worker_error
 from redbroker.jobs.records import GENERATED_ID, ID_HEADER, RESERVED_HEADERS, RESULT_HEADER, SENT_HEADER
@@ -92,6 +92,15 @@ def check_job_options(
     keep_ms = parse_result_keep_ms(result) if result else 0
     expiry = None if expires is None else parse_expiry(expires)
     return CheckedOptions(topic, key, user_headers, start, unique or "", keep_ms, expiry)
+
+
+def parse_result_keep_ms(result: bool | Duration) -> int:
+    """Convert the argument `result=` to the milliseconds for which the job's result is kept.
+
+    `True` selects the default, `TTL_MS`. So does the number 1, which equals `True`, for compatibility with earlier
+    versions. Raises ValueError for a wrong duration.
+    """
+    return TTL_MS if result == 1 else to_ms("result", result, min_ms=1_000)
 
 
 def build_time_headers(options: CheckedOptions, now_ms: int) -> list[tuple[str, str]]:

@@ -7,9 +7,9 @@ from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
 from redbroker.app.calls.soft_timeout import parse_soft_timeout_s
-from redbroker.app.jobs.checked_options import warn_of_timetable
+from redbroker.app.jobs.checked_options import parse_result_keep_ms, warn_of_timetable
 from redbroker.app.jobs.function import FunctionQueue, JobFunction
-from redbroker.app.jobs.job import Job, OnFailure, parse_result_keep_ms
+from redbroker.app.jobs.job import Job, OnFailure
 from redbroker.app.jobs.job_keys import KeyTemplate
 from redbroker.app.jobs.limits import parse_limit
 from redbroker.app.jobs.signature import Signature

@@ -1,4 +1,4 @@
-"""Ends a job for good: stores its dead letter and its result, and counts it.
+"""Ends a job for good: stores its dead letter and its result, tells its set, and counts it.
 
 Each job that ends in this process passes `JobEndings.end` before it is acknowledged, except one that succeeds and has
 no headers. If the process dies in between, another one gets the job, and ends it again.
@@ -22,6 +22,7 @@ from redbroker.engine.shares.delayed import UNIQUE_KEY_BYTES_MAX
 from redbroker.engine.shares.deliveries import DEAD_LETTER_MEMBER
 from redbroker.jobs.expiry import EXPIRED_ERROR, EXPIRED_RESULT
 from redbroker.jobs.records import is_unique, read_job_id, read_unique_key, wants_result
+from redbroker.jobs.set_ids import has_set
 from redbroker.jobs.store import ResultDroppedError
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.job_outages import JobOutages
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.reporter import Reporter
+    from redbroker.app.jobs.sets.keeper import SetKeeper
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
     from redbroker.engine.metadata.topic import Topic
@@ -51,6 +53,7 @@ class JobEndings:
         chain: Chain,
         reporter: Reporter,
         outages: JobOutages,
+        sets: SetKeeper,
     ) -> None:
         self._queue = queue
         self._sender = sender
@@ -60,6 +63,7 @@ class JobEndings:
         self._tracebacks = chain.tracebacks
         self._reporter = reporter
         self._outages = outages
+        self._sets = sets
         self._log = RateLimitedLog(log)
 
     async def end(
@@ -68,6 +72,8 @@ class JobEndings:
         """Count a job that has ended. With an `attempt`, first store its encoded `result`, or None if cancelled."""
         if attempt is not None:
             await self._store_result(attempt, record, result)
+        if has_set(record):
+            await self._sets.report_end(record)
         if state == "succeeded":
             self._counts.handled += 1
         elif state == "failed":

@@ -19,6 +19,7 @@ from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.permit import START_PERMIT
 from redbroker.app.calls.threads import HELD_BY_THREADS
 from redbroker.app.jobs.job import Job, OnFailure
+from redbroker.app.jobs.sets.job_set import find_set_of_job
 from redbroker.app.retries import USUAL_ATTEMPTS_MAX
 from redbroker.base.error_text import format_error, format_error_location
 
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 
     from redbroker.app.calls.chain import Chain
     from redbroker.app.jobs.locked_partition import LockedJob
-    from redbroker.client.clock import Clock
+    from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
 
 log = logging.getLogger(__name__)
@@ -73,16 +74,17 @@ class FailureCallbacks:
         self,
         callbacks: Mapping[str | None, OnFailure | None],
         chain: Chain,
-        clock: Clock,
+        sender: Sender,
         *,
         find_function: Callable[[ConsumerRecord], str | None],
         decode: Callable[[ConsumerRecord], Any],
     ) -> None:
         self._chain = chain
+        self._sender = sender
         self._find_function = find_function
         self._decode = decode
         self._handlers = {
-            name: Handler(callback, TIMEOUT_S, clock, kind=Job, signature=ByPosition(), threads=chain.threads)
+            name: Handler(callback, TIMEOUT_S, sender.clock, kind=Job, signature=ByPosition(), threads=chain.threads)
             for name, callback in callbacks.items()
             if callback is not None
         }
@@ -110,6 +112,7 @@ class FailureCallbacks:
         """Call the `on_failure` of a job that has one. If that raises or takes too long, only log it."""
         function = self._find_function(record)
         job = Job(record, attempt, function or "", is_last_attempt=True)
+        job.set = find_set_of_job(self._sender, record)
         arguments = None
         with contextlib.suppress(Exception):  # that may be why the job has failed
             arguments = self._decode(record)

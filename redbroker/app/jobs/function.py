@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Un
 from redbroker.app.jobs.blocking_queue import AsyncQueue, BlockingQueue, SendOptions
 from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.sent_job import BlockingSentJob, SentJob
+from redbroker.app.jobs.sets.new_jobs import NewSetJob
+from redbroker.app.jobs.sets.opening import OpenSet
 from redbroker.app.jobs.signature import Signature
 from redbroker.base.python_internals import mark_as_async
 from redbroker.client.types import ConsumerRecord
@@ -39,6 +41,8 @@ class FunctionQueue(AsyncQueue[Any], Protocol):
     name: str
     sender: Sender
     _job_functions: list[JobFunction[..., Any, Any]]
+
+    def _build_set_job(self, value: bytes, options: Mapping[str, Any]) -> NewSetJob: ...
 
 
 class FunctionSender(Generic[P, R]):
@@ -65,6 +69,26 @@ class FunctionSender(Generic[P, R]):
         be stored.
         """
         return self.queue.send(self.signature.encode(args, kwargs), **self._options)
+
+    def open_set(self, /, *args: P.args, **kwargs: P.kwargs) -> OpenSet:
+        """Return a block that creates a `JobSet`, whose final job calls this function with these arguments.
+
+            async with finish.open_set(7) as pages:  # in synchronous code: with
+                for page in range(3):
+                    await pages.add(read_page, 7, page)
+
+        The members start when the block ends, and not at all if it raises. The final job has the `options` of this
+        function, except that `unique` is the key of the whole set.
+
+        Raises TypeError if the arguments do not fit, and ValueError for the options `delay`, `at` and `every`. The
+        block raises KafkaError if the set cannot be stored, and RuntimeError in a handler with `exactly_once` or
+        `inbox`.
+        """
+        return OpenSet(self._build_set_job(args, kwargs))
+
+    def _build_set_job(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> NewSetJob:
+        """Check a call of the function, and return it as a job for a set."""
+        return self.queue._build_set_job(self.signature.encode(args, kwargs), self._options)
 
     def options(
         self, *, queue: str | FunctionQueue | None = None, **options: Unpack[SendOptions]

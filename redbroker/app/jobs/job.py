@@ -5,16 +5,18 @@ from __future__ import annotations
 from asyncio import CancelledError
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.base.durations import Duration, to_ms
 from redbroker.base.resent_header import remove_resent_header
 from redbroker.client.serializers import JSON
 from redbroker.client.types import ConsumerRecord
-from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.records import RESERVED_HEADERS, read_job_id, read_sent_ms
 
-__all__ = ["Job", "OnFailure", "TryAgain", "parse_result_keep_ms"]
+if TYPE_CHECKING:
+    from redbroker.app.jobs.sets.job_set import JobSet
+
+__all__ = ["Job", "OnFailure", "TryAgain"]
 
 PROGRESS_BYTES_MAX = 65_536
 
@@ -43,7 +45,7 @@ class Job:
             print(job.id, job.attempt, job.key, job.sent_at)
     """
 
-    __slots__ = ("_expects_outage", "attempt", "followed", "function", "is_last_attempt", "record")
+    __slots__ = ("_expects_outage", "attempt", "followed", "function", "is_last_attempt", "record", "set")
 
     def __init__(
         self, record: ConsumerRecord, attempt: int, function: str = "", *, is_last_attempt: bool = False
@@ -53,6 +55,8 @@ class Job:
         self.function = function
         self.is_last_attempt = is_last_attempt
         """Whether `retry` allows no attempt after this one. An exception that it does not retry ends a job earlier."""
+        self.set: JobSet | None = None
+        """The set whose member or final job this is, or None."""
         self.followed: StoredAttempt | None = None
         """Stores the progress of this attempt, and knows whether it was cancelled. None without `result=`."""
         self._expects_outage: Callable[[Exception], bool] = _never  # whether an error would use no attempt
@@ -140,12 +144,3 @@ class TryAgain(Exception):
     def __init__(self, delay: Duration) -> None:
         self.delay_ms = to_ms("delay", delay)
         super().__init__(f"again in {self.delay_ms / 1000:g} s")
-
-
-def parse_result_keep_ms(result: bool | Duration) -> int:
-    """Convert the argument `result=` to the milliseconds for which the job's result is kept.
-
-    `True` selects the default, `TTL_MS`. So does the number 1, which equals `True`, for compatibility with earlier
-    versions. Raises ValueError for a wrong duration.
-    """
-    return TTL_MS if result == 1 else to_ms("result", result, min_ms=1_000)

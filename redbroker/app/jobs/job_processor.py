@@ -33,6 +33,8 @@ from redbroker.app.jobs.failure_callbacks import FailureCallbacks
 from redbroker.app.jobs.job import Job, OnFailure, TryAgain
 from redbroker.app.jobs.job_results import encode_result, find_result_type, find_unstored_reason
 from redbroker.app.jobs.reporter import NO_ERROR
+from redbroker.app.jobs.sets.job_set import find_set_of_job
+from redbroker.app.jobs.sets.keeper import SetKeeper
 from redbroker.app.jobs.signature import Signature, UnknownCall
 from redbroker.app.jobs.worker import ONLY
 from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX, Retry
@@ -45,6 +47,7 @@ from redbroker.client.tracing import record_error
 from redbroker.engine.shares.results import UNFINISHED_MS
 from redbroker.jobs.expiry import read_expiry_ms
 from redbroker.jobs.records import parse_function_name, read_job_id, wants_result
+from redbroker.jobs.set_ids import has_set
 
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
@@ -156,13 +159,14 @@ class JobProcessor:
         self._unknown_job_count = 0
         self._old_jobs_log = RateLimitedLog(log)
         self._reminders = Reminders(log)
-        self.endings = JobEndings(queue, sender, store, chain=chain, reporter=reporter, outages=outages)
+        self.sets = SetKeeper(queue, sender, store)
+        self.endings = JobEndings(queue, sender, store, chain=chain, reporter=reporter, outages=outages, sets=self.sets)
         callbacks: dict[str | None, OnFailure | None] = {None: queue.on_failure}
         callbacks.update((name, target.on_failure) for name, target in worker.targets.items())
         self.failure_callbacks = FailureCallbacks(
             callbacks,
             chain,
-            sender.clock,
+            sender,
             find_function=self.find_function,
             decode=lambda record: self._decode(record)[1],
         )
@@ -233,6 +237,9 @@ class JobProcessor:
             return
         handler = callee.handler
         handler.check_threads()
+        is_in_set = attempt is not None and has_set(record)
+        if is_in_set and not await self._admit_member(job, attempt, callee.retry):
+            return
         if attempt is not None and not await attempt.begin(min(job.attempt, callee.retry.attempts)):
             await self.endings.end(job.record, "cancelled")
             job.finish()
@@ -249,6 +256,8 @@ class JobProcessor:
         if handler.needs_context:
             context = Job(record, job.attempt, callee.name, is_last_attempt=job.attempt >= callee.retry.attempts)
             context.followed = attempt
+            if is_in_set:
+                context.set = find_set_of_job(self._sender, record)
             context._expects_outage = functools.partial(self._outages.expects_outage, job, callee.retry)
         began_s = self._now_s()
         if began_s >= start_by_s:
@@ -298,6 +307,19 @@ class JobProcessor:
         else:
             self._counts.handled += 1  # all that `end` would do for a job without options
         job.finish()
+
+    async def _admit_member(self, job: LockedJob, attempt: Attempt | None, retry: Retry) -> bool:
+        """Return whether a job of a set may run. If it has ended before, or its set is cancelled, finish it instead."""
+        status = await self.sets.check_start(job.record)
+        if status == "unfinished":
+            return True
+        if status == "failed":  # its process may have died before `on_failure` had returned
+            await self.failure_callbacks.call_and_finish(job, retry.attempts, UnfinishedJob(max(1, job.attempt - 1)))
+            return False
+        if status == "cancelled":
+            await self.endings.end(job.record, "cancelled", attempt)
+        job.finish()
+        return False
 
     def _keep_from_expiring(self, job: LockedJob, retry: Retry) -> None:
         """Count the interrupted first run of a job with `expires=` as an attempt, so that it is not dropped half done.

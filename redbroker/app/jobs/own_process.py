@@ -24,11 +24,13 @@ from redbroker.app.calls.processes.template import Template, TemplateError
 from redbroker.app.calls.processes.variables import Variables
 from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.job_results import encode_result, find_result_type
+from redbroker.app.jobs.sets.job_set import find_set_of_job
 from redbroker.jobs.records import wants_result
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.worker import Target, Worker
+    from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
 
 
@@ -54,7 +56,8 @@ class ChildFunction:
     processes: Processes
     variables: Variables | None = None
 
-    def __init__(self, queue: QueueOptions, name: str, target: Target, hooks: Sequence[Hook]) -> None:
+    def __init__(self, queue: QueueOptions, name: str, target: Target, hooks: Sequence[Hook], sender: Sender) -> None:
+        self._sender = sender
         self._queue = queue
         self._name = name
         self._attempts_max = target.retry.attempts
@@ -71,6 +74,7 @@ class ChildFunction:
         if self.variables is not None:
             self.variables.apply_changes(changed_variables)
         job = Job(record, attempt, self._name, is_last_attempt=attempt >= self._attempts_max)
+        job.set = find_set_of_job(self._sender, record)
         signature = self._signature
         value = self._queue.topic.decode(record).value if signature is None else signature.decode(record.value)
         job.followed = ChildAttempt(report_progress) if wants_result(record) else None
@@ -96,7 +100,8 @@ class ChildFunction:
 class OwnProcesses:
     """The template process of an app, which forks children, and a pool of such children for each queue."""
 
-    def __init__(self, hooks: Hooks) -> None:
+    def __init__(self, hooks: Hooks, sender: Sender) -> None:
+        self._sender = sender
         self._hooks = hooks
         self.template: Template | None = None
         self.functions: Mapping[tuple[str, str], ChildFunction] = {}
@@ -136,7 +141,7 @@ class OwnProcesses:
         for queue, worker in workers:
             for name, target in worker.targets.items():
                 if target.own_process:
-                    functions[queue.name, name] = ChildFunction(queue, name, target, self._hooks.job)
+                    functions[queue.name, name] = ChildFunction(queue, name, target, self._hooks.job, self._sender)
         # Async hooks run in the app, so the context variables that they set must be copied to the child.
         has_async_hooks = any(hook.is_async for hook in (*self._hooks.job, *self._hooks.process))
         variables = Variables() if has_async_hooks else None

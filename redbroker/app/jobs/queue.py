@@ -44,6 +44,8 @@ from redbroker.app.jobs.plain import (
     prepare_kafka_group,
 )
 from redbroker.app.jobs.sent_job import SentJob
+from redbroker.app.jobs.sets.new_jobs import NewSetJob
+from redbroker.app.jobs.signature import UnknownCall
 from redbroker.app.jobs.stores import has_only_kafka_apis, uses_workers
 from redbroker.app.jobs.waiting_jobs import WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
@@ -265,6 +267,16 @@ class Queue(Generic[V]):
         target = self.workers[0].targets.get(function) if self.workers else None
         return Any if target is None else find_result_type(target.function)
 
+    def _decode_arguments(self, function: str, value: bytes) -> dict[str, Any] | None:
+        """Return the arguments in the value of a job, or None if this process has no function that they fit."""
+        target = self._functions_worker.targets.get(function)
+        if target is None or target.signature is None:
+            return None
+        try:
+            return target.signature.decode(value)
+        except UnknownCall:
+            return None
+
     # --- sending -------------------------------------------------------------------------------------------------
 
     @runs_in_app_loop
@@ -369,7 +381,7 @@ class Queue(Generic[V]):
             check_expiry_duration(expires)
             headers = options.headers
             if options.expiry is not None:
-                headers = join_headers(headers, [options.expiry.build_schedule_header()])
+                headers = join_headers(headers, [options.expiry.build_undated_header()])
             record = await self.sender.encode(options.topic, value, key=options.key, headers=headers)
             await self._waiting_jobs.schedule(record, every, tz, unique, skip_if_busy)
             return SentJob(unique)
@@ -436,6 +448,16 @@ class Queue(Generic[V]):
             return SentJob(stored_id, is_new=is_new)
         awaited = None if location is None else AwaitedJob(self.sender, self.name, location, is_new=is_new)
         return SentJob(stored_id, self.sender, self.name, origin.function, is_new=is_new, awaited=awaited)
+
+    def _build_set_job(self, value: bytes, options: Mapping[str, Any]) -> NewSetJob:
+        """Return a job for a set, with these options of `send`. Raises ValueError if one is wrong."""
+        if unfit_names := options.keys() & {"every", "tz", "skip_if_busy", "unique_until"}:
+            raise ValueError(f"A job of a set cannot have {min(unfit_names)}=. Fix: remove it.")
+        checked = check_job_options(self.options, **options)
+        key = checked.key.encode() if isinstance(checked.key, str) else checked.key
+        if key is None and self._uses_keys:
+            key = self._build_key(value)
+        return NewSetJob(self.sender, self.options, value, checked._replace(key=key))
 
     def _build_origin(self, value: V, options: CheckedOptions) -> Origin:
         """Return the data that is stored with the state of a job with `result=`, such as its function and due time."""

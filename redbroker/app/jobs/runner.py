@@ -38,6 +38,7 @@ from redbroker.app.jobs.reporter import LimitReporter, Reporter
 from redbroker.app.jobs.scheduler import Scheduler
 from redbroker.app.jobs.search_pace import SearchPace
 from redbroker.app.jobs.stores import get_queue_store
+from redbroker.app.jobs.worker import ONLY
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
@@ -230,6 +231,7 @@ class QueueRunner(Runner):
         if not store.has_only_kafka_apis:  # Apache Kafka has no schedules
             for name in queue.topics:
                 self._schedulers.append(Scheduler(store, clock, functools.partial(self._find_topic, name)))
+        self._sets = None if store.has_only_kafka_apis or ONLY in worker.targets else processor.sets
         self._finished_jobs = FinishedJobs(store, clock, self._membership, queue.keep_ms)
         self.first_job: asyncio.Event | None = None
         """In a test, the runner begins only when this event is set: most tests use few of the queues."""
@@ -321,6 +323,8 @@ class QueueRunner(Runner):
         # `_drain` cancels these tasks first. Renewals and reports continue until the last job has ended.
         background_work = [self._membership.run(), self._finished_jobs.run(), self._outage_reporter.run()]
         background_work += [scheduler.run() for scheduler in self._schedulers]
+        if self._sets is not None:
+            background_work += [self._sets.run(topic) for topic in self.queue.topics]
         if self._removed_limits is not None:
             background_work.append(self._removed_limits.run())
         if self._limit_reporter is not None:
@@ -410,6 +414,8 @@ class QueueRunner(Runner):
     async def is_settled(self) -> bool:
         """Return whether all jobs that are due are finished and acknowledged."""
         ended_before = self._executor.ended_count
+        if self._sets is not None and self._membership.has_joined and await self._sets.check_all_in_test():
+            return False
         if self._jobs.running or not await self.has_started_all():
             return False
         # The check has awaited, so it counts only if no job has begun or ended meanwhile.

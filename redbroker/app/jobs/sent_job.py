@@ -440,15 +440,18 @@ class SentJob(Generic[R]):
 
     def _decode_result(self, stored: bytes) -> Any:
         """Decode a stored result to the type that the function returns. Raises JobError if it is an error."""
-        queue = self._get_sender().queues.get(self._queue)
-        try:
-            return decode_result(stored, Any if queue is None else queue.result_type(self._function))
-        except ValueError as error:
-            if self._function:  # another version of the function, with another return type, has run the job
-                raise JobError(
-                    f"The job has succeeded, but its result has another type: {describe_error(error)}"
-                ) from None
-            raise
+        return decode_function_result(self._get_sender(), self._queue, self._function, stored)
+
+
+def decode_function_result(sender: Sender, queue_name: str, function: str, stored: bytes) -> Any:
+    """Decode a stored result to the type that a function of an app returns. Raises JobError if it is an error."""
+    queue = sender.queues.get(queue_name)
+    try:
+        return decode_result(stored, Any if queue is None else queue.result_type(function))
+    except ValueError as error:
+        if function:  # another version of the function, with another return type, has run the job
+            raise JobError(f"The job has succeeded, but its result has another type: {describe_error(error)}") from None
+        raise
 
 
 class BlockingSentJob(Generic[R]):

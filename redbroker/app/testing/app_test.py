@@ -65,7 +65,7 @@ PARK_MS = 30 * 86_400_000
 """The clock stops whenever a parked job is due. No test needs that: its app knows the limit, and wakes the job."""
 ALL_BYTES = 1 << 30
 ALL_JOBS = 1 << 20
-JOBS_KEY = re.compile(rb"\{(.+):\d+\}:(log|delayed|schedule_times)$")
+JOBS_KEY = re.compile(rb"\{(.+):\d+\}:(log|delayed|schedule_times|set_times)$")
 
 
 class MemoryConnection(Connection):

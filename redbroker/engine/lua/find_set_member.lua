@@ -1,4 +1,9 @@
--- find_set_member: returns whether a member of a job set has 'ended', is 'cancelled' with its set, or is 'unfinished'.
+-- find_set_member: returns whether a member of a job set should still run. `status` is one of
+--
+--   unfinished  it should; this is also the status if the set is gone
+--   cancelled   it has not ended, but its set is cancelled
+--   failed      it has failed for good
+--   ended       it has another outcome
 --
 -- KEYS     state sets set_members set_times schedules
 -- ARGV     id token
@@ -8,5 +13,6 @@
 local set = load_set(sets, id)
 if not set then return 'unfinished' end
 local number = redis.call('HGET', sets, id .. '#' .. token)
-if number and redis.call('HEXISTS', sets, id .. '=' .. number) == 1 then return 'ended' end
+local ending = number and redis.call('HGET', sets, id .. '=' .. number)
+if ending then return string.match(ending, '^failed') or 'ended' end
 return set.is_cancelled == 1 and 'cancelled' or 'unfinished'

@@ -32,7 +32,7 @@ TOO_LATE = -1
 
 SetState = Literal["open", "running", "finished"]
 MemberOutcome = Literal["succeeded", "failed", "expired", "cancelled"]
-MemberStatus = Literal["unfinished", "cancelled", "ended"]
+MemberStatus = Literal["unfinished", "cancelled", "failed", "ended"]
 """find_set_member.lua explains each status."""
 Selection = Literal["all", "unsent", "sent"]
 

@@ -1,0 +1,145 @@
+"""What the process that runs a queue does for job sets."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections.abc import Coroutine
+from typing import TYPE_CHECKING, Any
+
+from redbroker.app.jobs.sets.members import check_member, copy_outcome, send_unsent_members
+from redbroker.app.jobs.sets.set_store import SetGoneError, SetStore
+from redbroker.base.background import run_until_first_ends
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
+from redbroker.base.folded_log import Reminders
+from redbroker.base.resent_header import is_resent
+from redbroker.engine.interface import require_redis
+from redbroker.engine.log.log import gather_results
+from redbroker.jobs.set_ids import FINAL, SetId, read_set_header
+from redbroker.jobs.store import JOBS_PER_CALL_MAX
+
+if TYPE_CHECKING:
+    from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.sending.sender import Sender
+    from redbroker.client.types import ConsumerRecord
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.shares.job_sets import MemberStatus, StoredSet
+    from redbroker.jobs.store import QueueStore
+
+log = logging.getLogger(__name__)
+
+FIRST_MEMBERS = 10
+"""A check looks at so many unfinished members. If none has ended unnoticed, the set must wait for them in any case."""
+CALL_TIMEOUT_S = 5.0
+"""After this time, a call that a later check can make up for is given up."""
+PAUSE_S = 0.05
+"""The pause for each set that was checked, so that very many sets leave time for the jobs."""
+RETRY_S = 2.0
+EARLIER_WORKER_S = 60.0
+"""The delay after a worker has said that it does not know sets."""
+TEST_SETS_MAX = 10_000
+
+
+class SetKeeper:
+    """Connects the jobs of one queue with their sets, and checks the sets whose final jobs belong to this queue."""
+
+    def __init__(self, queue: QueueOptions, sender: Sender, store: QueueStore) -> None:
+        self._queue = queue
+        self._sender = sender
+        self._store = store
+        self._reminders = Reminders(log)
+
+    async def check_start(self, record: ConsumerRecord) -> MemberStatus:
+        """Return what the set of a job says about it. Only an "unfinished" job should run, as is one without a set.
+
+        A dead letter that was sent again always runs. So does a job whose set is gone, or may not be read.
+        """
+        membership = read_set_header(record)
+        if membership is None:
+            return "unfinished"
+        set_id, token = membership
+        if token == FINAL or is_resent(record.headers):
+            return "unfinished"
+        store = SetStore(self._sender, set_id, timeout_s=math.inf)
+        try:
+            return await store.run(store.calls.find_member, token)
+        except KafkaError as error:
+            self._log_error(error)
+            return "unfinished"
+
+    async def report_end(self, record: ConsumerRecord) -> None:
+        """Tell the set of a job, if it has one, how the job has ended. After an error, a later check does that."""
+        membership = read_set_header(record)
+        if membership is None:
+            return
+        set_id, token = membership
+        try:
+            await copy_outcome(SetStore(self._sender, set_id, CALL_TIMEOUT_S), self._queue.name, token)
+        except KafkaError as error:
+            self._log_error(error)
+
+    async def run(self, topic_name: str) -> None:
+        """Check the sets of one topic of the queue whenever they are due, until cancelled."""
+        while True:
+            topic = self._sender.engine.topics.get(topic_name)
+            if topic is None:
+                await asyncio.sleep(RETRY_S)
+                continue
+            try:
+                await self._check_due_and_wait(topic)
+            except KafkaError as error:
+                log.debug("%s: looking for job sets failed, and is repeated: %s", topic_name, error)
+                await asyncio.sleep(EARLIER_WORKER_S if error.code is ErrorCode.UNSUPPORTED_VERSION else RETRY_S)
+
+    async def check_all_in_test(self) -> bool:
+        """Check each running set now, because the clock of a test stands still. Return whether a member has ended."""
+        engine = require_redis(self._sender.engine)
+        has_changed = False
+        for topic in filter(None, map(engine.topics.get, self._queue.topics)):
+            for job_set in await engine.job_sets.load_first(topic, TEST_SETS_MAX):
+                if job_set.state == "running":
+                    has_changed |= await self._check_set(topic, job_set) or not job_set.unfinished
+        return has_changed
+
+    async def _check_due_and_wait(self, topic: Topic) -> None:
+        """Check some sets that are due, and wait until more may be."""
+        wait_for_change = self._store.watch_schedules(topic)
+        due_sets, wait_ms = await self._store.take_due_sets(topic)
+        for result in await gather_results(self._check_set(topic, job_set) for job_set in due_sets):
+            if isinstance(result, KafkaError):
+                self._log_error(result)
+        if due_sets or wait_ms == 0:
+            await asyncio.sleep(PAUSE_S * len(due_sets))
+            return
+        waits: list[Coroutine[Any, Any, Any]] = [wait_for_change()]
+        if wait_ms is not None:
+            waits.append(self._sender.clock.sleep_at_least(wait_ms / 1000))
+        await run_until_first_ends(*waits)
+
+    async def _check_set(self, topic: Topic, job_set: StoredSet) -> bool:
+        """Send the unsent members of a set, and end those that are gone. Return whether a member has ended.
+
+        If the set is cancelled, cancel all its members. Raises KafkaError.
+        """
+        store = SetStore(self._sender, SetId(self._queue.name, topic.name, job_set.id), CALL_TIMEOUT_S)
+        await send_unsent_members(store)
+        cancels = bool(job_set.is_cancelled)
+        has_changed = False
+        members = await store.run(store.calls.read_members, "sent", 0, FIRST_MEMBERS)
+        while members:
+            results = await gather_results(check_member(store, member, cancels=cancels) for member in members)
+            ended_count = sum(map(value_or_raise, results))
+            if not ended_count and not cancels:
+                break
+            has_changed |= ended_count > 0
+            members = await store.run(store.calls.read_members, "sent", members[-1].number, JOBS_PER_CALL_MAX)
+        return has_changed
+
+    def _log_error(self, error: KafkaError) -> None:
+        """Log an error of a call for a set: as a warning if it does not pass by itself."""
+        message = "Queue %s: a job set cannot be read or updated: %s"
+        if error.retriable or isinstance(error, SetGoneError):
+            log.debug(message, self._queue.name, error)
+        else:
+            self._reminders.add(error.code, logging.WARNING, message, self._queue.name, error)

@@ -1,0 +1,59 @@
+"""A job that is meant for a set, before it is stored there."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol
+
+from redbroker.app.jobs.checked_options import CheckedOptions, check_waiting_job, join_headers
+from redbroker.app.jobs.waiting_jobs import build_job_batch
+from redbroker.engine.shares.job_sets import SetMember
+from redbroker.engine.shares.results import TTL_MS
+from redbroker.jobs.records import ID_HEADER, RESULT_HEADER, SENT_HEADER
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.sending.sender import Sender
+    from redbroker.jobs.set_ids import SetId
+
+P = ParamSpec("P")
+
+
+class NewSetJob(NamedTuple):
+    """A call of a job function with its options. `sender` is that of the function's app."""
+
+    sender: Sender
+    queue: QueueOptions
+    value: bytes
+    options: CheckedOptions
+
+    @property
+    def keep_ms(self) -> int:
+        """For how long its status is kept. A set may read that late, if no process has reported the end of the job."""
+        return max(self.options.keep_ms, self.queue.keep_ms, TTL_MS)
+
+    async def encode(self, set_id: SetId, token: str) -> SetMember:
+        """Return the job as its set stores it. Raises `DeliveryError` if its topic would reject it."""
+        options = self.options
+        job_headers = [
+            (ID_HEADER, set_id.compute_job_id(token)),
+            (RESULT_HEADER, str(self.keep_ms)),
+            set_id.build_header(token),
+        ]
+        if options.start.is_later:
+            job_headers.append((SENT_HEADER, str(self.sender.clock.now_ms())))
+        if options.expiry is not None:
+            job_headers.append(options.expiry.build_undated_header())
+        headers = join_headers(options.headers, job_headers)
+        record = await self.sender.encode(options.topic, self.value, key=options.key, headers=headers)
+        check_waiting_job(record, unique="", through_worker=True)  # any process may have to send it
+        batch = build_job_batch(record, timestamp_ms=0)  # it gets its time when it is sent
+        return SetMember(token, self.queue.name, options.topic, *options.start, batch)
+
+
+class SetFunction(Protocol[P]):
+    """A job function with the parameters P, with or without `options(…)`."""
+
+    def send(self, /, *args: P.args, **kwargs: P.kwargs) -> object: ...
+    def _build_set_job(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> NewSetJob: ...
