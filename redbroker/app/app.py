@@ -500,7 +500,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         app.run(http="127.0.0.1:8080")
 
         If a subscription fails, the app stops and raises its error. If you call this in another thread than the main
-        one, signals remain with the main thread.
+        one, signals remain with the main thread. With DJANGO_SETTINGS_MODULE, it first sets up Django.
 
         http     HOST:PORT for probes and metrics (docs/guides/services.md). Default: setting `app_http`. "": no port
         queues   run only the jobs of these queues. Default: all whose functions this process has imported
@@ -514,7 +514,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         """
         from redbroker.app.hosting.run import run
 
-        run(self._host, http, self._declared.check_queue_names(queues))
+        run(self._host, http, queues)
 
     @contextlib.asynccontextmanager
     async def lifespan(self, _: Any = None) -> AsyncIterator[None]:

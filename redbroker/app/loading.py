@@ -8,6 +8,8 @@ from importlib import import_module
 from types import ModuleType
 
 from redbroker.app.app import RedBroker
+from redbroker.app.hosting.disabled_loggers import enable_own_loggers
+from redbroker.app.hosting.django_setup import set_up_django
 from redbroker.base.errors import UsageError
 
 
@@ -30,6 +32,8 @@ def load_app(target: str) -> RedBroker:
         app = None
     if isinstance(app, RedBroker):
         app._declared.module_name = module_name  # the module that has created it may do so for several services
+        set_up_django(app._declared)
+        enable_own_loggers()
         return app
     candidates = [f"{module_name}:{name}" for name, value in vars(module).items() if type(value) is RedBroker]
     problem = "does not exist" if app is None else f"has the type {type(app).__name__}, not RedBroker"

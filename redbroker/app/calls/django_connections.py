@@ -7,9 +7,18 @@ in web requests: each thread has its own, so a job could otherwise find a broken
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import sys
 from collections.abc import Callable
 from typing import Any
+
+from redbroker.base.timeouts import timeout
+
+log = logging.getLogger(__name__)
+
+CLOSE_INTERVAL_S = 1.0
+CLOSE_TIMEOUT_S = 2.0
 
 
 def call_with_connections(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -22,8 +31,7 @@ def call_with_connections(function: Callable[..., Any], *args: Any, **kwargs: An
         result = function(*args, **kwargs)
     except BaseException:
         # A handler thread ends after a failed call, so its connections would never be used or closed again.
-        for connection in _list_idle_connections():
-            connection.close()
+        _close_all()
         raise
     _close_old()
     return result
@@ -34,15 +42,62 @@ def uses_django() -> bool:
     return "django.db" in sys.modules
 
 
-async def close_broken_connections() -> None:
-    """Close Django's broken connections before the call of an async function.
+class SharedConnections:
+    """The connections in the thread of `sync_to_async`, which all async functions of the process share.
 
-    All async functions share the connections in the thread of `sync_to_async`, so this runs there.
+    Working ones are closed only while no such function runs, because it may have an open cursor. They are not closed
+    after each call: connecting again would hold up the only thread.
     """
-    if _get_connections() is not None:
+
+    def __init__(self) -> None:
+        self._running_count = 0
+        self._ended_count = 0
+
+    async def begin_call(self) -> None:
+        """Close broken connections before the call of an async function. If this returns, `end_call` must follow."""
+        if _get_connections() is not None:
+            from asgiref.sync import sync_to_async
+
+            await sync_to_async(_close_broken)()
+        self._running_count += 1
+
+    def end_call(self) -> None:
+        """Note that an async function needs the connections no more."""
+        self._running_count -= 1
+        self._ended_count += 1
+
+    async def keep_closing_old(self) -> None:
+        """Close the connections that are older than CONN_MAX_AGE soon after calls have ended. Runs until cancelled."""
+        seen_count = 0
+        while True:
+            await asyncio.sleep(CLOSE_INTERVAL_S)
+            if self._ended_count != seen_count and not self._running_count:
+                seen_count = self._ended_count
+                await self._close_unless_used(_close_old)
+
+    async def close_all(self) -> None:
+        """Close the connections of any age when an app stops. Django could not drop a test database otherwise."""
+        if self._ended_count:
+            await self._close_unless_used(_close_all)
+
+    async def _close_unless_used(self, close: Callable[[], None]) -> None:
+        """Call `close` in the shared thread if no async function runs by then. Give up if that thread is blocked."""
+        if _get_connections() is None:
+            return
         from asgiref.sync import sync_to_async
 
-        await sync_to_async(_close_broken)()
+        def close_if_idle() -> None:
+            if not self._running_count:
+                close()
+
+        try:
+            async with timeout(CLOSE_TIMEOUT_S):
+                await sync_to_async(close_if_idle)()
+        except Exception as error:  # no reason to stop the app: the next call checks the connections again
+            log.debug("Django's connections were not closed: %r", error)
+
+
+SHARED_CONNECTIONS = SharedConnections()
 
 
 def forget_connections() -> list[Any]:
@@ -60,6 +115,12 @@ def forget_connections() -> list[Any]:
     inherited = [*inherited, *pools.values()]
     pools.clear()
     return inherited
+
+
+def _close_all() -> None:
+    """Close the idle connections of this thread."""
+    for connection in _list_idle_connections():
+        connection.close()
 
 
 def _close_old() -> None:

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Any, Protocol, get_args
 
 from redbroker.app.calls.attempt_errors import release_after_attempt
 from redbroker.app.calls.context import Context
-from redbroker.app.calls.django_connections import call_with_connections, close_broken_connections, uses_django
+from redbroker.app.calls.django_connections import SHARED_CONNECTIONS, call_with_connections, uses_django
 from redbroker.app.calls.hooks import Hook, enter_hooks, enter_sync_hooks
 from redbroker.app.calls.permit import START_PERMIT, wait_for_fresh_permit
 from redbroker.app.calls.threads import Threads
@@ -219,7 +219,7 @@ class Handler:
             return await self._call_in_child(self._in_child, context)
         args, kwargs = self._bind(value, context)
         if self.is_async and uses_django():
-            await close_broken_connections()
+            return await self._call_async_with_django(args, kwargs)
         if START_PERMIT.get() is not None:  # this saves a coroutine for each call without limits
             await wait_for_fresh_permit()
         if self.is_async:
@@ -236,14 +236,25 @@ class Handler:
         result = await self._threads.run(*function_and_args, lambda work: work)
         return await self._await_in_loop(result) if is_unstarted_work(result) else result
 
+    async def _call_async_with_django(self, args: Any, kwargs: Any) -> Any:
+        """Call the async function, and keep Django's shared connections open meanwhile."""
+        await SHARED_CONNECTIONS.begin_call()
+        try:
+            await wait_for_fresh_permit()
+            return await self._await_result(self._function(*args, **kwargs))
+        finally:
+            SHARED_CONNECTIONS.end_call()
+
     async def _await_in_loop(self, result: Any) -> Any:
         """Await what a synchronous wrapper of an async function has returned. Meanwhile, the call can be cancelled."""
         task = asyncio.current_task()
         self._awaiting_tasks.add(task)
         try:
-            if uses_django():
-                await close_broken_connections()
-            return await self._await_in_time_limit(self._await_result(result))
+            await SHARED_CONNECTIONS.begin_call()
+            try:
+                return await self._await_in_time_limit(self._await_result(result))
+            finally:
+                SHARED_CONNECTIONS.end_call()
         finally:
             self._awaiting_tasks.discard(task)
 

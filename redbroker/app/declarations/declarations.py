@@ -93,6 +93,12 @@ class Declarations:
         if self.sender.is_running:
             raise RuntimeError(f"The app is running, so it cannot add {addition}. Fix: {fix} before it starts.")
 
+    @property
+    def has_work(self) -> bool:
+        """Whether the app has a handler, a job function, a schedule, a stream or an outbox."""
+        has_jobs = any(queue.workers or queue.schedules for queue in self.queues.values())
+        return bool(has_jobs or self.subscriptions or self.topology.nodes or self.relay)
+
     def check_queue_names(self, names: Collection[str] | None, *others: Declarations) -> Collection[str] | None:
         """Check the argument `queues` of `run` and `test`, and return it. A single string becomes a list.
 

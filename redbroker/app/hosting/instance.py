@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Coroutine
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
+from redbroker.app.calls.django_connections import SHARED_CONNECTIONS, uses_django
 from redbroker.app.calls.supervisor import Supervisor
 from redbroker.app.calls.threads import install_context_executor
 from redbroker.app.declarations.name_collisions import check_names
@@ -24,6 +25,7 @@ from redbroker.app.declarations.result_keys import check_result_keys
 from redbroker.app.declarations.typed_topic import DRAIN_S
 from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.handlers.runner import SubscriptionRunner
+from redbroker.app.hosting.disabled_loggers import enable_own_loggers
 from redbroker.app.hosting.restarts import RestartableRunner, wait_for_positions
 from redbroker.app.hosting.service_counters import ServiceCounters
 from redbroker.app.hosting.stalls import StallWatch
@@ -184,11 +186,13 @@ class Instance:
         sender = self._sender
         settings = self.connection.settings
         self.only_sends = only_sends
+        enable_own_loggers()
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(sender.calls.mark_stopped)
             if declared.topology.nodes and is_kafka(settings.storage_url) and not self.under_test:
                 raise SettingsError(NO_STREAMS)
             if not only_sends:
+                stack.push_async_callback(SHARED_CONNECTIONS.close_all)
                 check_names(declared, running_queues=[options.topic.name for options, _ in self._workers])
             if not (only_sends or self.under_test):
                 await stack.enter_async_context(self.forked())
@@ -253,6 +257,8 @@ class Instance:
             if queue.schedules:
                 self._supervise(queue.keep_schedules(), f"{queue.options.failure_message} until the app restarts")
         if not self.under_test:
+            if uses_django():
+                self._supervise(SHARED_CONNECTIONS.keep_closing_old(), "Django's connections are not closed")
             for clean_inbox in declared.inbox_cleaners:
                 self._supervise(clean_inbox(), "The inbox deletes no rows until the app restarts")
         if self._processes.template is not None:

@@ -6,12 +6,23 @@ import asyncio
 import contextlib
 import gc
 import inspect
+import logging
 import threading
 from collections.abc import Collection
 
+from redbroker.app.hosting.disabled_loggers import enable_own_loggers
+from redbroker.app.hosting.django_setup import set_up_django
 from redbroker.app.hosting.host import Host
 from redbroker.app.hosting.probes import with_probes
 from redbroker.base.stop_signals import handle_stop_signals
+
+log = logging.getLogger(__name__)
+
+NOTHING_TO_RUN = (
+    "The app has nothing to run: no handler, stream, or function of a queue. Fix: import the modules that declare them,"
+    " and start it with `redbroker run MODULE:APP`. With Django, set DJANGO_SETTINGS_MODULE, and import them in"
+    " AppConfig.ready()."
+)
 
 
 def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
@@ -20,7 +31,13 @@ def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
     `http` is the address for probes and metrics, and `queues` limits the jobs that run. Raises RuntimeError if an event
     loop runs in this thread already.
     """
-    instance = host.new_instance(queues)
+    declared = host.declared
+    set_up_django(declared)
+    enable_own_loggers()
+    instance = host.new_instance(declared.check_queue_names(queues))
+    if not declared.has_work:
+        level = logging.INFO if declared.hooks.process else logging.WARNING  # a hook may do the work itself
+        log.log(level, NOTHING_TO_RUN)
 
     async def run_until_ended() -> None:
         with contextlib.ExitStack() as stack:

@@ -12,6 +12,7 @@ from redbroker.app.jobs.function import FunctionQueue, JobFunction
 from redbroker.app.jobs.job import Job, OnFailure
 from redbroker.app.jobs.job_keys import KeyTemplate
 from redbroker.app.jobs.limits import parse_limit
+from redbroker.app.jobs.schedule_log import DEFAULT_ZONE
 from redbroker.app.jobs.signature import Signature
 from redbroker.app.jobs.worker import Target
 from redbroker.base.durations import Duration, parse_time_limit_s
@@ -120,7 +121,7 @@ class FunctionDeclaration:
         result: bool | Duration = False,
         expires: Duration | None = None,
         every: Duration | None = None,
-        tz: str = "UTC",
+        tz: str = DEFAULT_ZONE,
         skip_if_busy: bool = False,
         own_process: bool = False,
         on_failure: OnFailure | None = None,
@@ -143,7 +144,7 @@ class FunctionDeclaration:
         result: bool | Duration = False,
         expires: Duration | None = None,
         every: Duration | None = None,
-        tz: str = "UTC",
+        tz: str = DEFAULT_ZONE,
         skip_if_busy: bool = False,
         own_process: bool = False,
         on_failure: OnFailure | None = None,

@@ -43,6 +43,7 @@ from redbroker.app.jobs.plain import (
     check_limits_supported,
     prepare_kafka_group,
 )
+from redbroker.app.jobs.schedule_log import DEFAULT_ZONE, log_schedule
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.app.jobs.sets.new_jobs import NewSetJob
 from redbroker.app.jobs.signature import UnknownCall
@@ -471,7 +472,7 @@ class Queue(Generic[V]):
         value: V,
         *,
         unique: str,
-        tz: str = "UTC",
+        tz: str = DEFAULT_ZONE,
         expires: Duration | None = None,
         skip_if_busy: bool = False,
         key: str | bytes | None = None,
@@ -588,6 +589,7 @@ class Queue(Generic[V]):
             self._warn_of_unread_priorities()
         for schedule in self.schedules:
             await self.send(**schedule)
+            log_schedule(self.name, schedule["unique"], schedule["every"], schedule["tz"], self.sender.clock.now_ms())
         store = self._waiting_jobs.store
         if store.has_only_kafka_apis:
             return

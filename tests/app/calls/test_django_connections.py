@@ -95,5 +95,50 @@ asyncio.run(main())
 """
 
 
+CLOSING = """
+import asyncio, sys
+import django
+from asgiref.sync import sync_to_async
+from django.conf import settings
+from redbroker import RedBroker
+from redbroker.app.calls import django_connections
+from tests.support.waiting import until
+
+database = {"ENGINE": "django.db.backends.sqlite3", "NAME": sys.argv[1]}
+settings.configure(DATABASES={"default": database, "kept": database | {"CONN_MAX_AGE": None}})
+django.setup()
+from django.db import connections
+
+django_connections.CLOSE_INTERVAL_S = 0.01
+app = RedBroker(sys.argv[2])
+used = {}
+
+def open_cursor(alias):
+    used[alias] = connections[alias]
+    return used[alias].cursor().execute("select 1")
+
+@app.queue("mails").function(result=True)
+async def query(alias: str, wait_s: float):
+    cursor = await sync_to_async(open_cursor)(alias)
+    await asyncio.sleep(wait_s)
+    await sync_to_async(cursor.fetchall)()
+
+async def main():
+    async with app:
+        for sent in [await query.send("default", 0.2), await query.send("kept", 0)]:
+            await sent.result()
+            assert (await sent.status()).attempt == 1
+        await until(lambda: used["default"].connection is None)
+        assert used["kept"].connection is not None
+    assert used["kept"].connection is None
+
+asyncio.run(main())
+"""
+
+
+def test_connections_of_async_jobs_are_closed_when_none_runs(tmp_path: Path, valkey_url: str) -> None:
+    run_program(CLOSING, str(tmp_path / "db"), valkey_url, python=WARM)
+
+
 def test_no_job_gets_a_connection_that_the_database_has_closed(tmp_path: Path) -> None:
     assert run_program(CHECKS, str(tmp_path / "db"), python=WARM) == "[False, False, False] 0\n"
