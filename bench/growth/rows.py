@@ -15,6 +15,7 @@ from bench.growth.stage import TIMEOUT_MS, Stage
 from redbroker import Producer, RedBroker, session, tumbling
 from redbroker.engine.log.log import Read, ReadResult
 from redbroker.engine.shares.delayed import new_id
+from redbroker.engine.shares.job_sets import SetMember
 from redbroker.engine.shares.reader import Delivery, ShareReader, ShareRules
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.machines.consumer_group import ConsumerHeartbeat
@@ -240,6 +241,34 @@ async def count_jobs(stage: Stage) -> None:
     await stage.engine.delayed.count(stage.topic(), 0)
 
 
+def build_member() -> SetMember:
+    return SetMember(new_id(), "g", "g", due_ms=0, delay_ms=0, batch=build_batch(records([b"job"])))
+
+
+async def add_set_members(stage: Stage) -> None:
+    await begin(stage)
+    job_sets = stage.engine.job_sets
+    topic = stage.topic()
+    set_id = await job_sets.open(topic, new_id(), b"", final="finish", creator="", unique="", keep_ms=DAY_MS)
+    for part in parts(stage.size):
+        await job_sets.add(topic, set_id, [build_member() for _ in part])
+    stage.kept["set"] = await job_sets.close(topic, set_id, stage.size)
+
+
+async def add_and_end_member(stage: Stage) -> None:
+    """Make all calls of a set for one more member."""
+    job_sets = stage.engine.job_sets
+    job_set = stage.topic(), stage.kept["set"]
+    member = build_member()
+    numbers = await job_sets.add(*job_set, [member])
+    await job_sets.mark_sent(*job_set, numbers)
+    await job_sets.find_member(*job_set, member.token)
+    await job_sets.end_member(*job_set, member.token, "succeeded", b"=")
+    [stored] = await job_sets.read_members(*job_set, "all", after=numbers[0] - 1, count=1)
+    if stored.outcome != "succeeded":
+        raise RuntimeError("the member has not ended")
+
+
 # --- streams -----------------------------------------------------------------------------------------------------
 
 HOUR = timedelta(hours=1)
@@ -448,6 +477,12 @@ THINGS = {
             "finish": Row("send one that is due, and finish it", due_and_finish),
             "count": Row("count them", count_jobs),
         },
+    ),
+    "set": Thing(
+        "members of a job set",
+        10_000,
+        add_set_members,
+        {"end": Row("add one, end it, and read it", add_and_end_member)},
     ),
     "keys": Thing(
         "keys of a task",

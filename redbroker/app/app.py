@@ -27,6 +27,7 @@ from redbroker.app.config import AppConfig
 from redbroker.app.declarations.stream_sources import StreamSources
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.earlier_attributes import EarlierAttributes
+from redbroker.app.jobs.failure_callbacks import check_on_failure
 from redbroker.app.jobs.job import OnFailure
 from redbroker.app.jobs.limits import parse_limit
 from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
@@ -259,6 +260,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         The app creates the topics at the start. Raises ValueError if the name is already declared as a topic or a
         queue, `KafkaError` if it or `dlq` is no valid topic name, and ValueError or TypeError for other arguments.
         """
+        check_on_failure(on_failure)
         check_topic_argument("name", name)
         lock_ms = to_ms("lock", lock, min_ms=LOCK_MS_MIN)
         keep_ms = to_ms("keep", keep)

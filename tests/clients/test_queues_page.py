@@ -166,6 +166,19 @@ async def test_the_first_job_function(valkey: Server, capsys: pytest.CaptureFixt
     assert capsys.readouterr().out.splitlines() == ["7-100.jpg", "9-800.jpg"]
 
 
+async def test_the_job_sets_of_the_guide(valkey: Server, capsys: pytest.CaptureFixture[str]) -> None:
+    names = await run_blocks("\n".join(read_blocks("job-sets.md")[:3]).replace(URL, valkey.url))
+    await names["main"]()
+    async with names["app"].test() as t:
+        await names["split"].send(8, page_count=2)
+        await t.settle()
+        async with names["report"].open_set(9) as archives:
+            await archives.add(names["read_archive"], 9)
+        await t.settle()
+    reports = [f"8 {['succeeded'] * 2}", f"9 {['succeeded'] * 4}"]
+    assert capsys.readouterr().out.splitlines() == ["text of page 1, text of page 2", *reports]
+
+
 async def test_the_first_task_of_a_celery_user(valkey: Server, tmp_path: Path) -> None:
     (tmp_path / "tasks.py").write_text(read_blocks("from-celery.md")[0].replace(URL, valkey.url))
     [session] = read_blocks("from-celery.md", "console")

@@ -70,3 +70,11 @@ def rename(session: Session, user: int) -> str:
 def send_without_the_session() -> None:
     assert_type(rename.blocking.send(user=7).result(), str)
     rename.blocking.send(Session(), 7)  # type: ignore[arg-type, call-arg]
+
+
+async def open_sets() -> None:
+    async with compress.open_set(7) as images:
+        assert_type(await images.add(compress.options(delay="1s"), 8), str)
+        await images.add(compress, "8")  # type: ignore[arg-type]
+    with compress.open_set("7") as users:  # type: ignore[arg-type]
+        assert_type(users.add(rename, user=7), str)

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from redbroker.app.jobs.failure_callbacks import check_on_failure
-from redbroker.app.jobs.job import OnFailure
 from redbroker.app.retries import Retry, check_job_retry
 from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.engine.metadata.configs import DLQ, default_dlq_name
@@ -39,11 +38,10 @@ class QueueOptions:
     dlq: str | None
     value_type: Any
     limit: Limit = NO_LIMIT
-    on_failure: OnFailure | None = None
+    on_failure: Callable[..., object] | None = None
 
     def __post_init__(self) -> None:
         check_job_retry(self.retry)
-        check_on_failure(self.on_failure)
         if self.dlq is not None:
             check_topic_argument("dlq", self.dlq)
         if self.dlq in self.topics:

@@ -161,7 +161,7 @@ class JobSet:
         with contextlib.suppress(SetGoneError):
             store = await self._open_store()
             members = await store.run(store.calls.read_members, "all", after, JOBS_PER_CALL_MAX)
-            if members or await store.run(store.calls.read_set):
+            if members or await store.run(store.calls.read_set) is not None:
                 return [describe_member(self._sender, store.set_id, member) for member in members]
         raise JobError("There is no job set with this id: it was never closed, it has expired, or Redis has lost it.")
 
