@@ -73,10 +73,11 @@ def send(text: str | bytes, functions: Mapping[str, Any]) -> str:
         args, kwargs, following = loads(base64.b64decode(message["body"]))
         if any(following.values()):
             return f"stays: {task} has a chain, chord or callback"
-        if headers.get("expires") and datetime.fromisoformat(headers["expires"]) < datetime.now(UTC):
+        expires = datetime.fromisoformat(headers["expires"]) if headers.get("expires") else None
+        if expires and expires < datetime.now(UTC):
             return f"expired: {task}"
         at = datetime.fromisoformat(headers["eta"]) if headers.get("eta") else None
-        functions[task].options(at=at, unique=headers["id"]).blocking.send(*args, **kwargs)
+        functions[task].options(at=at, expires=expires, unique=headers["id"]).blocking.send(*args, **kwargs)
     except (KeyError, TypeError, ValueError) as error:  # no task, or its arguments do not fit
         return f"stays: {error!r}"
     return f"moved: {task}"

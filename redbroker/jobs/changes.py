@@ -22,6 +22,7 @@ from redbroker.engine.log.log import Read
 from redbroker.engine.shares.delayed import NEXT_BYTES, DelayedRecord, RecordLocation, make_lookup_key, new_id
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.batches import decode_job_batches
+from redbroker.jobs.expiry import read_expiry_ms
 from redbroker.jobs.origin import Origin, encode_no_result
 from redbroker.jobs.records import (
     GENERATED_ID,
@@ -212,6 +213,19 @@ class QueueChanges:
             return True
         if is_in_log and await self._skip_record(topic, partition, offset, job_id):
             await results.store(job_id, cancelled_error, max(keep_ms, TTL_MS), cancelled=True, queue=self._queue)
+        return True
+
+    async def cancel_if_expired(self, location: RecordLocation) -> bool:
+        """Cancel a job with a unique key if it has not started in time. Return whether its key may be free now."""
+        delayed = self._engine.delayed
+        topic, partition, job_id, _, unique = location
+        job = await self._load_unfinished(location)
+        if job is None:
+            return True
+        expiry_ms = read_expiry_ms(job.record.headers, job.record.timestamp_ms)
+        if await delayed.now_ms(topic) <= expiry_ms or await delayed.has_begun(location):
+            return False
+        await self._cancel_unstarted(topic, partition, unique, job_id)
         return True
 
     async def remove_delayed(self, topic: Topic, partition: int) -> int:

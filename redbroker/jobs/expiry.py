@@ -14,6 +14,7 @@ from typing import NamedTuple
 from redbroker.base.durations import Duration, to_ms
 from redbroker.base.resent_header import Headers, is_resent
 from redbroker.jobs.records import EXPIRES_HEADER
+from redbroker.wire.records import iter_records
 
 HEADER_VALUE = re.compile(rb"\+?\d{1,18}")
 EXPIRED_ERROR = "The job has expired: it did not start within its expires=."
@@ -54,6 +55,13 @@ def check_expiry_duration(expires: Duration | datetime | None) -> None:
             "expires= of a function or a schedule cannot be a datetime, because all later jobs would be dropped. Fix:"
             ' pass a duration, such as expires="10m".'
         )
+
+
+def can_expire(batch: bytes) -> bool:
+    """Return whether the job in a batch of its own has `expires=`."""
+    if EXPIRES_HEADER.encode() not in batch:  # much faster than decoding
+        return False
+    return EXPIRES_HEADER in dict(next(iter_records(batch)).headers)
 
 
 def read_expiry_ms(headers: Headers, timestamp_ms: int) -> float:

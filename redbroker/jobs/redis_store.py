@@ -21,6 +21,7 @@ from redbroker.engine.shares.schedules import Schedule
 from redbroker.engine.shares.shares import EXHAUSTED, REJECTED, Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.jobs.batches import BYTES_MAX, HEADERS_MAX
 from redbroker.jobs.changes import STORE_TIMEOUT_S, QueueChanges
+from redbroker.jobs.expiry import can_expire
 from redbroker.jobs.option_rules import check_skip_if_busy
 from redbroker.jobs.origin import Origin, encode_no_result
 from redbroker.jobs.records import NO_OFFSET, list_priority_topics, parse_function_name, wants_result
@@ -28,7 +29,7 @@ from redbroker.jobs.redis_sets import RedisSets
 from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.scheduled_jobs import mark_skip_if_busy, send_scheduled_job
 from redbroker.jobs.store import KEEP_LOCK, split_waiting_jobs
-from redbroker.jobs.timetable import clean_timetable, find_next_time_ms, split_timetable
+from redbroker.jobs.timetable import clean_timetable, find_last_time_ms, find_next_time_ms, split_timetable
 from redbroker.wire.record_set import count_headers
 from redbroker.wire.records import HEADER_BYTES, Record, iter_records, read_header
 
@@ -125,6 +126,9 @@ class RedisStore(RedisSets):
         self, topic: Topic, number: int, record: NewRecord, stored_id: str, until_start: Sequence[str]
     ) -> str:
         """Return the result of `add` for a job whose unique key the job `stored_id` has. Store it if that has ended."""
+        location = RecordLocation(topic, number, stored_id, NO_OFFSET, record.unique)
+        if can_expire(record.batch) and await self._changes.cancel_if_expired(location):  # else neither would run
+            [stored_id] = await self._delayed.add_many(topic, number, self._queue, [record], until_start=until_start)
         other_job = await self._load_other_job(record.id, stored_id)
         if other_job and other_job.has_ended and self._changes.belongs_to_queue(other_job):
             if other_job.cancel:
@@ -354,8 +358,11 @@ class RedisStore(RedisSets):
             log.error("%s: the schedule %r cannot be used: %s", topic.name, name, error)
             await self._schedules.store(topic, name, schedule._replace(next_ms=now_ms + UNUSABLE_RETRY_MS), schedule)
         else:
+            scheduled_ms = schedule.next_ms
+            if can_expire(schedule.batch):  # one job stands for all missed times, so it expires with the last of them
+                scheduled_ms = find_last_time_ms(*split_timetable(schedule.text), scheduled_ms, now_ms)
             firing = await send_scheduled_job(
-                self._schedules, topic, name, schedule, queue=self._queue, due_ms=schedule.next_ms, next_ms=due_ms
+                self._schedules, topic, name, schedule, queue=self._queue, due_ms=scheduled_ms, next_ms=due_ms
             )
             if firing == "busy":
                 log.info("%s: the schedule %r skips a job, because its last one is unfinished.", topic.name, name)

@@ -83,6 +83,20 @@ def _join_lines(text: str) -> str:
     return text if text.expandtabs().isprintable() else " ".join(text.split())
 
 
+def find_last_time_ms(every: str, tz: str, first_ms: int, now_ms: int) -> int:
+    """Return the last time of a schedule that is not later than `now_ms`. `first_ms` is one such time."""
+    last_ms = first_ms
+    end_ms = now_ms  # the schedule has no time between this and `now_ms`
+    while find_next_time_ms(every, tz, last_ms) <= end_ms:  # a bisection, because millions of times can be missed
+        middle_ms = (last_ms + end_ms) // 2
+        next_ms = find_next_time_ms(every, tz, middle_ms)
+        if next_ms <= end_ms:
+            last_ms = next_ms
+        else:
+            end_ms = middle_ms
+    return last_ms
+
+
 def find_next_time_ms(every: str, tz: str, after_ms: int) -> int:
     """Return the first time of a schedule that is later than `after_ms`, in ms since 1970.
 

@@ -11,6 +11,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from redbroker import RedBroker
 from redbroker.app import retries
 from redbroker.app.retries import History, Retry, build_failure_headers, parse_history
 from redbroker.base.retry_topics import build_retry_pattern, choose_retry_topic
@@ -37,6 +38,23 @@ def test_the_fields_of_a_subclass_follow_on() -> None:
 
     arguments: Any = (3, "exp", 1, 300, 2, (TimeoutError,), 0.5)
     assert JitteredRetry(*arguments).jitter == 0.5
+
+
+def test_a_long_first_delay_needs_no_second_option() -> None:
+    assert [Retry(backoff_s="10m").pause_s(attempt) for attempt in (1, 2)] == [600, 600]
+    assert [Retry(backoff_s="10m", backoff_max_s="1d").pause_s(attempt) for attempt in (1, 2)] == [600, 1200]
+
+
+@pytest.mark.parametrize("attempt", [1_024, 1_025, 10**8])
+def test_the_delay_of_a_late_attempt_does_not_overflow(attempt: int) -> None:
+    assert Retry(attempts=None, backoff_s=2, factor=2).pause_s(attempt) == 300
+    assert Retry(attempts=None, backoff_s=0).pause_s(attempt) == 0
+
+
+@pytest.mark.parametrize("attempts", [21, None])
+def test_a_handler_has_at_most_20_attempts(attempts: int | None) -> None:
+    with pytest.raises(ValueError, match="at most 20 attempts"):
+        RedBroker().topic("orders").subscribe(group="a", retry=Retry(attempts))(lambda order: None)
 
 
 def test_pauses_grow_up_to_backoff_max_s_or_are_fixed() -> None:

@@ -28,6 +28,7 @@ from redbroker.client import blocking, keywords
 from redbroker.client.clock import ManualClock
 from redbroker.client.config import STORAGE_SETTINGS, build_configs
 from redbroker.engine.shares.results import Results
+from redbroker.jobs.expiry import read_expiry_ms
 from redbroker.jobs.records import read_result_keep_ms
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from tests.interface.sdk import calls
@@ -93,7 +94,7 @@ def relay(**options: Any) -> Any:
 
 
 def job(way: str, name: str, duration: Any) -> float:
-    """The delay of a job, the time between two of a schedule, or how long its result is kept."""
+    """The delay or expiry of a job, the time between two of a schedule, or how long its result is kept."""
     app = RedBroker()
     times_ms = []
     queue = app.queue("q")
@@ -110,7 +111,7 @@ def job(way: str, name: str, duration: Any) -> float:
     else:
         function = queue.function(**(options if way == "FunctionDeclaration.__call__" else {}))(work)
     if way == "Queue.every":
-        queue.every(duration, b"", unique="u")
+        queue.every(**{"every": "1m", **options}, value=b"", unique="u")
     if name == "every":
         options["unique"] = "u"
 
@@ -125,11 +126,14 @@ def job(way: str, name: str, duration: Any) -> float:
                 await function.options(**options).send()
             elif way == "FunctionSender.options":
                 await function.options().options(**options).send()
-            elif name == "result":
+            elif way == "FunctionDeclaration.__call__" and name != "every":
                 await function.send()
             if name == "result":
                 return read_result_keep_ms((await t.records("q"))[0]) / 1000
             await t.advance(100)
+            if name == "expires":
+                record = (await t.records("q"))[0]
+                return (read_expiry_ms(record.headers, record.timestamp_ms) - record.timestamp_ms) / 1000
             return (times_ms[-1] - [start_ms, *times_ms][-2]) / 1000
 
     return asyncio.run(run())
@@ -305,12 +309,12 @@ CLIENT_WAITS = {
     "blocking.Producer.flush": "timeout_s",
 }
 JOBS = {
-    "Queue.send": "delay result every",
-    "BlockingQueue.send": "delay result every",
-    "Queue.every": "every",
-    "JobFunction.options": "delay result every",
-    "FunctionSender.options": "delay result every",
-    "FunctionDeclaration.__call__": "result every",
+    "Queue.send": "delay result every expires",
+    "BlockingQueue.send": "delay result every expires",
+    "Queue.every": "every expires",
+    "JobFunction.options": "delay result every expires",
+    "FunctionSender.options": "delay result every expires",
+    "FunctionDeclaration.__call__": "result every expires",
 }
 ARGUMENTS: dict[str, Effect] = {
     "Retry(backoff_s)": lambda d: Retry(backoff_s=d).backoff_s,

@@ -109,6 +109,33 @@ async def test_a_job_that_a_stop_has_interrupted_does_not_expire(valkey: Server)
     assert attempts == [1, 2]
 
 
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("through_worker", [False, True])
+async def test_an_expired_job_gives_its_unique_key_to_a_new_one(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, through_worker: bool
+) -> None:
+    if through_worker:
+        redirect(monkeypatch, valkey, kafka=None)
+    app = RedBroker(valkey.url)
+    started = []
+
+    @app.queue("work").function(expires="10s", retry=Retry(backoff_s="10m"))
+    async def work(name: str) -> None:
+        started.append(name)
+        raise ValueError
+
+    send = work.options(unique="a").send
+    async with app.sending():
+        await send("late")
+        assert not (await send("duplicate")).is_new
+        await asyncio.sleep(11)
+        assert (await send("new")).is_new
+    async with app:
+        await asyncio.sleep(20)
+        assert not (await send("duplicate of one that has started")).is_new
+    assert started == ["new"]
+
+
 async def test_jobs_expire_while_they_wait_for_an_outage() -> None:
     app = RedBroker()
     is_away = True

@@ -286,6 +286,12 @@ class Delayed:
             is_cancelled = await self._write(topic, "begin_unique", (key,), args)
         return not is_cancelled
 
+    async def has_begun(self, location: RecordLocation) -> bool:
+        """Return whether `begin` was called for an unfinished record with a unique key."""
+        key = self._partition_keys(location.topic, location.partition).unique
+        mark: bytes = await self._storage.call(key, "HGET", key, location.id) or b""
+        return mark.startswith(b"begun")
+
     async def count(self, topic: Topic, partition: int) -> int:
         """Count the records of a partition that wait for their time."""
         key = self._partition_keys(topic, partition).delayed

@@ -16,6 +16,7 @@ from redbroker.app.jobs.job_results import encode_error, has_succeeded
 from redbroker.app.retries import BEHIND_HEADER
 from redbroker.base.resent_header import read_original_position
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS, ROW_STAYS_IN_TOTAL
+from redbroker.jobs.expiry import EXPIRED_ERROR
 from redbroker.operations.trace.lines import Outcome
 
 if TYPE_CHECKING:
@@ -317,6 +318,8 @@ def _describe_finished(progress: GroupProgress, deliveries: Sequence[Copy]) -> O
     row = progress.share_records[partition, offset]
     if row["state"] == "cancelled":
         return Outcome(progress.group, "cancelled")
+    if row["error"] == EXPIRED_ERROR:
+        return Outcome(progress.group, "cancelled", detail=EXPIRED_ERROR)
     # A job whose return value cannot be stored has an error as its result, although it has succeeded.
     if row["state"] == "failed" and not has_succeeded(encode_error(row["error"])):
         return Outcome(progress.group, "dead", row["attempts"], row["error"])
