@@ -16,7 +16,7 @@ PARTS = {
     "errors": ("Errors", "sdk.md", r"Error\b|ErrorCode|Aborted|Fenced"),
     "testing": ("Tests", "testing.md", r"\.testing\.|pytest_plugin|ManualClock"),
     "blocking": ("Without async", "clients.md", r"blocking|Blocking"),
-    "jobs": ("Queues and jobs", "queues.md", r"\.jobs\."),
+    "jobs": ("Queues and jobs", "queues.md", r"SoftTimeout|\.jobs\."),
     "streams": ("Streams and tables", "streams.md", r"\.streams\."),
     "schemas": ("Schemas", "schemas.md", r"\.schemas\."),
     "app": ("Apps, topics and handlers", "sdk.md", r"\.app\.|tracing"),

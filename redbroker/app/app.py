@@ -563,6 +563,10 @@ class RedBroker(StreamSources, EarlierAttributes):
         streams        the state of the streams, or None
         schema_waits   why records wait for the schema registry, by topic
         outbox         the state, the backlog and the `stalls` of the outbox. Only an app that runs one has this key
+
+        Each subscription and queue has `timed_out_calls`, for synchronous functions whose threads still run after
+        `timeout_s`. An entry has the `function`, the number that is `still_running`, and the `fix`. Of the `running`
+        jobs of a queue, `awaiting_results` wait for the result of another job.
         """
         return self._host.instance.health()
 

@@ -1,4 +1,4 @@
-"""Tells the runner of a job when that job waits for the result of another one: in a task, a thread or a child."""
+"""Notifies the runner of a job when that job waits for the result of another one: in a task, a thread or a child."""
 
 from __future__ import annotations
 

@@ -108,7 +108,7 @@ def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket
 
 
 def _send_result_wait(calls: socket.socket, pid: int, call_number: int, *wait: str) -> None:
-    """Tell the app that a call begins or ends a wait for the result of a job."""
+    """Report to the app that a call begins or ends a wait for the result of a job."""
     if os.getpid() == pid:  # if the job has forked again, only the child itself may use the socket
         with contextlib.suppress(OSError):  # the app has died
             send(calls, "result_wait", call_number, *wait)

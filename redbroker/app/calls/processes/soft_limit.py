@@ -76,6 +76,6 @@ def limit_child_call(seconds: float) -> AbstractContextManager[None]:
 
 
 def interrupt_child(pid: int) -> None:
-    """Tell a child that its soft time limit is over. Call this in the app."""
+    """Signal to a child that its soft time limit is over. Call this in the app."""
     with contextlib.suppress(OSError):  # it has just died
         os.kill(pid, signal.SIGUSR1)
