@@ -13,7 +13,7 @@ from redbroker.jobs.store import Calls
 CALLS_MAX = 200
 JSON_BYTES_MAX = 4 << 20
 """The most calls, and the most bytes of JSON, in one request."""
-CONSUMING_CALLS = ("read", "find", "scheduled", "cancel", "cancel_unique")
+CONSUMING_CALLS = ("read", "find", "scheduled", "cancel", "cancel_unique", "read_set", "read_members", "cancel_set")
 """The calls that count for the quota to consume."""
 BATCH_CALLS = ("add_many", "register_many")
 """The calls that store many jobs."""

@@ -18,6 +18,8 @@ from redbroker.security.quotas import QuotaEntity, pack_quotas
 from tests.support.worker import DirectWorker, a_batch, only
 
 ID = "0123456789abcdef"
+MEMBER_BATCH = a_batch(b'{"function":"f","arguments":{}}')
+DATA = dict.fromkeys(("add", "add_many", "schedule", "open_set"), a_batch()) | {"add_members": MEMBER_BATCH}
 ARGUMENTS = {
     "priorities": False,
     "number": 0,
@@ -56,6 +58,14 @@ ARGUMENTS = {
     "counts": {"f": 1},
     "jobs": [[ID, 0, 0, "", len(a_batch())]],
     "states": [[0, ID, -1, "", "f", 60_000, 0, 0, ""]],
+    "final": "f",
+    "creator": "",
+    "total": 1,
+    "numbers": [1],
+    "selection": "all",
+    "count": 100,
+    "token": ID,
+    "outcome": "succeeded",
 }
 Call = call_queues.API.request.struct("calls")
 Partition = lock_jobs.API.request.struct("partitions")
@@ -94,10 +104,11 @@ class Team:
         """The result, or the error code."""
         queue = given.pop("queue", self.topic.name)
         topic = given.pop("topic", self.topic)
-        data = given.pop("data", a_batch() if call in ("add", "add_many", "schedule") else b"=1")
-        usual = {
-            key: each for key, each in (ARGUMENTS | {"level": queue}).items() if key in get_call_format(call).types
-        }
+        data = given.pop("data", DATA.get(call, b"=1"))
+        known = ARGUMENTS | {"level": queue, "members": [[ID, queue, queue, 0, 0, len(data)]]}
+        if call == "read_members":
+            known["after"] = 0
+        usual = {key: each for key, each in known.items() if key in get_call_format(call).types}
         arguments = orjson.dumps(usual | given, default=lambda each: base64.urlsafe_b64encode(each).decode())
         response = await self.worker.send(call_queues.API, 0, calls=[Call(queue, call, topic.id, arguments, data)])
         result = only(response, "results")

@@ -64,7 +64,19 @@ API = api(
 )
 Result = API.response.struct("results")
 
-LIMITED_CALLS = ("read", "acknowledge", "copied", "take_permits", "take_key_permits", "park", "parked_keys", "wake")
+LIMITED_CALLS = (
+    "read",
+    "acknowledge",
+    "copied",
+    "take_permits",
+    "take_key_permits",
+    "park",
+    "parked_keys",
+    "wake",
+    "read_set",
+    "cancel_set",
+    "take_due_sets",
+)
 LIMITED_AT_ONCE = 8
 """So many of the `LIMITED_CALLS` of one request run at the same time."""
 RESPONSE_BYTES = 4 << 20

@@ -30,6 +30,8 @@ VALUES_MAX_BY_CALL = {
     "take_key_permits": 17_400,
     "park": 550,
     "wake": 250,
+    "add_members": 750,
+    "mark_sent": 150,
 }
 """The calls whose JSON arguments may contain more than `VALUES_MAX` values."""
 REPORT_BYTES_MAX = {"errors": 1_200, "running": 32_768, "functions": 524_288, "limits": 65_536, "expired": 524_288}

@@ -28,11 +28,13 @@ from redbroker.broker.requests.queue_permissions import (
 )
 from redbroker.broker.requests.queue_quotas import get_user_semaphore, limit_and_charge
 from redbroker.broker.requests.queue_results import QueueResults
+from redbroker.broker.requests.queue_sets import rebuild_members, require_sender_of
 from redbroker.engine.loads import count_load
 from redbroker.engine.metadata.topic import Topic
 from redbroker.jobs.call_format import BATCH_CALLS, CALLS_MAX, CONSUMING_CALLS, get_call_format
 from redbroker.jobs.records import list_priority_topics, to_state_id
 from redbroker.jobs.redis_store import RedisStore
+from redbroker.jobs.set_ids import SetId
 from redbroker.jobs.store import Ending, FirstState, ResultDroppedError
 from redbroker.security.permissions import Permission
 from redbroker.security.quotas import CONSUMER_BYTES, PRODUCER_BYTES
@@ -41,7 +43,7 @@ if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
     from redbroker.engine.shares.results import Results
 
-LOADING_CALLS = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_unique")
+LOADING_CALLS = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_unique", "read_unsent", "read_members")
 """The calls that load whole jobs."""
 LOADING_AT_ONCE = 8
 BATCHES_AT_ONCE = 8
@@ -49,8 +51,8 @@ FREE_CALLS = frozenset(
     {"create", "acknowledge", "copied", "take_permits", "take_key_permits", "park", "parked_keys", "wake"}
 )
 """The calls that count for no quota of bytes."""
-CANCELLED_JOB_ARGUMENTS = {"cancel": "id", "cancel_unique": "unique"}
-"""The calls that cancel a job, each with the argument that names the job in the audit log."""
+CANCELLED_JOB_ARGUMENTS = {"cancel": "id", "cancel_unique": "unique", "cancel_set": "id"}
+"""The calls that cancel a job or a job set, each with the argument that names it in the audit log."""
 PROGRESS_BYTES_MAX = 65_536
 RESULT_BYTES_MAX = (1 << 20) + 1
 
@@ -80,7 +82,7 @@ async def run_call(call: Any, ctx: RequestContext) -> bytes:
     if call_name in LOADING_CALLS:  # these load whole jobs, so fewer may run at a time
         category = call_name
         concurrent_max = LOADING_AT_ONCE
-    elif call_name in BATCH_CALLS:
+    elif call_name in BATCH_CALLS or call_name == "add_members":
         category = "batch"
         concurrent_max = BATCHES_AT_ONCE
     else:
@@ -117,12 +119,16 @@ async def execute_call(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
         method = getattr(store, call_name)
         if call_name in CANCELLED_JOB_ARGUMENTS:
             job = arguments[CANCELLED_JOB_ARGUMENTS[call_name]]
+            if call_name == "cancel_set":
+                job = str(SetId(queue, arguments["topic"].name, job))
             async with ctx.audit_block("cancel job", queue=queue, job=job) as audit_fields:
                 result = await method(**arguments)
                 if not result:
                     audit_fields.clear()  # nothing has changed, so write no audit line
         else:
             result = await method(**arguments)
+        if call_name == "read_unsent":
+            require_sender_of(result, ctx)
         if call_name == "end" and results.skip_reason is not None:
             raise ResultDroppedError(results.skip_reason)
         return get_call_format(call_name).result.dump_json(result)
@@ -167,13 +173,15 @@ async def parse_arguments(call: Any, topics: Sequence[Topic], ctx: RequestContex
 
     if call_name == "schedule":
         await check_schedule(arguments["topic"], arguments["name"], arguments["text"], ctx)
-    if call_name in ("add", "schedule"):
+    if call_name in ("add", "schedule", "open_set"):
         # Without a `due_ms`, the job is due after `delay_ms` from now.
         due_ms = arguments.get("due_ms") or int(time() * 1000) + arguments.get("delay_ms", 0)
         data = rebuild_job_batch(arguments["topic"], data, due_ms)
     elif call_name == "add_many":
         now_ms = int(time() * 1000)
         arguments["jobs"], data = rebuild_job_batches(arguments["topic"], arguments["jobs"], data, now_ms)
+    elif call_name == "add_members":
+        arguments["members"], data = await rebuild_members(arguments["topic"], arguments["members"], data, ctx)
     else:
         check_data(call_name, data)
 
@@ -233,7 +241,7 @@ def check_data(call_name: str, data: bytes) -> None:
 
     The data of `register` must be JSON. Raise ValueError if it contains so many binary bytes that it cannot be.
     """
-    bytes_max = RESULT_BYTES_MAX if call_name in ("end", "register") else PROGRESS_BYTES_MAX
+    bytes_max = RESULT_BYTES_MAX if call_name in ("end", "end_member", "register") else PROGRESS_BYTES_MAX
     if len(data) > bytes_max:
         raise KafkaError(ErrorCode.MESSAGE_TOO_LARGE, f"The data of {call_name} can have at most {bytes_max:,} bytes.")
     if call_name == "register":

@@ -18,7 +18,8 @@ store_set(sets, id, set)
 free_name(sets, id, set.unique)
 set_due(set_times, id, now + unfinished_ms)
 redis.call('HDEL', sets, id .. ':final')
-redis.call('HSET', unique, lookup_key, id .. ' -1')
+if redis.call('HEXISTS', delayed_batches, id) == 1 then return 1 end -- no sender may replace a job by using its id
+redis.call('HSETNX', unique, lookup_key, id .. ' -1')
 store_delayed(delayed, delayed_batches, id, lookup_key, string.format('%.0f', now), batch)
 announce_delayed(shares)
 return 1

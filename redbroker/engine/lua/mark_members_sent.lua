@@ -16,6 +16,6 @@ for i = REST, #ARGV do
     redis.call('ZADD', set_members, 0, member_entry(id, SENT, ARGV[i]))
   end
 end
-local has_unsent = redis.call('ZRANGEBYLEX', set_members, '[' .. id .. UNSENT, '(' .. id .. SENT, 'LIMIT', 0, 1)[1]
+local has_unsent = redis.call('ZRANGE', set_members, '[' .. id .. UNSENT, '(' .. id .. SENT, 'BYLEX', 'LIMIT', 0, 1)[1]
 if has_unsent and set.is_cancelled == 0 then set_due(set_times, id, clock() + CHECK_MS_MIN) end
 return 1

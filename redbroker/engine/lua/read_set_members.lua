@@ -18,7 +18,7 @@ if selection == 'all' then
 elseif set.state == 'running' then
   local phase = selection == 'sent' and SENT or UNSENT
   local first, last = member_entry(id, phase, after + 1), member_entry(id, phase, set.total)
-  for i, entry in ipairs(redis.call('ZRANGEBYLEX', set_members, '[' .. first, '[' .. last, 'LIMIT', 0, count)) do
+  for i, entry in ipairs(redis.call('ZRANGE', set_members, '[' .. first, '[' .. last, 'BYLEX', 'LIMIT', 0, count)) do
     numbers[i] = tonumber(string.sub(entry, -10))
   end
 end

@@ -26,6 +26,7 @@ from tests.support.worker import DirectWorker, a_batch, only
 
 CALLS = [name for name in vars(Calls) if not name.startswith("_")]
 SENDING = {"add", "add_many", "register", "register_many"}
+SENDING |= {"open_set", "add_members", "close_set", "read_unsent", "mark_sent"}
 DENIED = (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED)
 
 
@@ -49,7 +50,11 @@ async def test_a_prefix_is_enough_for_each_call_and_none_reaches_another_team(wo
         (Permission.WRITE_TOPIC, "shop.jobs", {*CALLS} - {"schedule", *SENDING}),
         (Permission.READ_TOPIC, "shop.jobs", {"create", *SENDING}),
         (Permission.READ_TOPIC, "shop.jobs.high", {"create", *SENDING}),
-        (Permission.READ_GROUP, "shop.jobs", {"create", "read", "find", "scheduled", *SENDING}),
+        (
+            Permission.READ_GROUP,
+            "shop.jobs",
+            {"create", "read", "find", "scheduled", "read_set", "read_members", *SENDING},
+        ),
     ],
 )
 async def test_each_call_needs_its_permissions(shop: Team, right: Permission, name: str, allowed: set[str]) -> None:
@@ -164,7 +169,7 @@ async def test_polls_leave_the_quota_for_jobs(shop: Team) -> None:
     assert (await shop.call("acknowledge"), shop.throttle_ms) == ([0], 0)
 
 
-@pytest.mark.parametrize("call", ["add", "end"])
+@pytest.mark.parametrize("call", ["add", "end", "open_set", "end_member"])
 async def test_calls_count_for_quotas_but_jobs_can_always_end(shop: Team, call: str) -> None:
     data = a_batch(bytes(20_000))
     await shop.limit("producer_byte_rate", 1_000)
