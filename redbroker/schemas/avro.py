@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from redbroker.base.errors import KafkaError
+from redbroker.schemas.avro_deep import DeepReader
 from redbroker.schemas.avro_limits import build_limit_check
 from redbroker.schemas.avro_reading import Resolution, resolve_name
 from redbroker.schemas.avro_types import Type, parse, reduce_schema
@@ -165,8 +166,11 @@ class Avro(Schema):
         def decode(data: bytes) -> Any:
             try:
                 check_limits(data)
-                wrapper = read(BytesIO(data), schema)  # `reduce_schema` wraps the type in a record
-                value = convert(wrapper["value"])
+                try:
+                    raw = read(BytesIO(data), schema)["value"]  # `reduce_schema` wraps the type in a record
+                except RecursionError:
+                    raw = DeepReader(data, read).read(writer_type)
+                value = convert(raw)
             except (EOFError, LookupError, KafkaError):
                 raise ValueError("its bytes do not match its Avro schema") from None
             except OverflowError:

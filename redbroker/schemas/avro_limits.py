@@ -75,7 +75,7 @@ def _needs_no_bytes(avro_type: Type) -> bool:
     """Return whether each value of this type is encoded as zero bytes."""
     if avro_type.kind == "record":
         return all(map(_needs_no_bytes, avro_type.children))
-    return avro_type.kind == "null" or (avro_type.kind == "fixed" and avro_type.definition["size"] == 0)
+    return avro_type.kind == "null" or avro_type.is_empty_fixed
 
 
 class _Scan:

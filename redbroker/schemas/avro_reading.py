@@ -167,6 +167,8 @@ class Resolution:
             return cached or self._build_record_converter(writer, reader, declared)
         if writer.kind == "enum":
             return _build_enum_converter(writer, reader)
+        if writer.is_empty_fixed:
+            return lambda _: b""
         if not writer.children:
             return PROMOTIONS.get((writer.kind, reader.kind), _identity)
         convert_item = self.build_converter(writer.children[0], reader.children[0], declared.descend(), label)

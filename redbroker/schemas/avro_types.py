@@ -60,6 +60,11 @@ class Type:
         return f"{self.kind}-{name}"
 
     @property
+    def is_empty_fixed(self) -> bool:
+        """Whether this is a fixed type of size 0. Avro allows that, but fastavro 1.15 does not."""
+        return self.kind == "fixed" and self.definition["size"] == 0
+
+    @property
     def is_optional(self) -> bool:
         """Whether this is a union of null and exactly one other type."""
         if self.kind != "union":
@@ -125,6 +130,7 @@ def reduce_schema(root: Type) -> dict[str, Any]:
     the simpler schema leaves fastavro nothing to decide:
 
     - It has no defaults and no logical types, and an enum becomes an int: the index of its symbol.
+    - A fixed type of size 0 becomes a record without fields.
     - The whole type is wrapped in a record with the one field `value`.
     - In a union, each branch is wrapped in a record whose one field is named by the index of the branch. So a value of
       branch 2 is read as `{"2": value}`, and written as `(format_branch_name(union, 2), {"2": value})`. A union of null
@@ -155,7 +161,7 @@ def reduce_schema(root: Type) -> dict[str, Any]:
         if avro_type in defined_types:
             return name
         defined_types.add(avro_type)
-        if avro_type.kind == "fixed":
+        if avro_type.kind == "fixed" and not avro_type.is_empty_fixed:
             return {"type": "fixed", "name": name, "size": avro_type.definition["size"]}
         fields = [(member["name"], member_type) for member, member_type in avro_type.fields]
         return reduce_record(name, fields)

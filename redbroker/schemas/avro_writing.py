@@ -11,6 +11,7 @@ from decimal import Decimal
 from functools import partial
 from numbers import Integral, Real
 from typing import Any
+from uuid import UUID
 
 from redbroker.base.folded_log import Reminders
 from redbroker.schemas.avro_reading import decode_default
@@ -88,6 +89,8 @@ class PreparerBuilder:
             return None
         if avro_type.logical == "fixed-duration":
             return _encode_duration
+        if avro_type.logical == "string-uuid":  # only some versions of fastavro also check a string here
+            return lambda value, _: str(value) if isinstance(value, UUID) else value
         # A key keeps fastavro's bytes, which confluent-kafka writes, too. Other bytes would move it to another
         # partition than its stored records.
         if avro_type.logical == "bytes-decimal" and not self._for_keys:
@@ -114,6 +117,8 @@ class PreparerBuilder:
             def has_fixed_size(value: Any) -> bool:
                 return ACCEPTS["bytes"](value) and len(value) == avro_type.definition["size"]
 
+            if avro_type.is_empty_fixed:
+                return has_fixed_size, lambda _: {}
             return has_fixed_size, bytes
         if not avro_type.children:
             return ACCEPTS[avro_type.kind], None
