@@ -10,7 +10,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from redbroker import JobError, KafkaError, RedBroker
+from redbroker import Job, JobError, KafkaError, RedBroker, TryAgain
 from redbroker.app.jobs import sent_job
 from redbroker.app.jobs.duplicates import encode_duplicate
 from redbroker.app.jobs.stores import get_queue_store
@@ -316,6 +316,23 @@ async def test_a_job_with_a_result_runs_once_if_its_row_is_sent_again(
     await send_rows_again(shop)
     assert (shop.ran, await shop.app.job(job_id).result()) == ([1], 1)
     assert len(await shop.t.records("work")) == 1
+
+
+async def test_changes_during_a_run_cause_one_more_run(engine: sa.Engine) -> None:
+    shop = Shop(engine)
+
+    @shop.app.around_job
+    async def change_during_first_run(job: Job) -> AsyncIterator[None]:
+        yield
+        if shop.ran == [1]:
+            for number in (2, 3):
+                shop.add(number, unique="u", unique_until="start", delay="1s")
+            raise TryAgain("1m")
+
+    async with shop.app.test() as t:
+        shop.add(1, unique="u", unique_until="start")
+        await t.advance(30)
+        assert shop.ran == [1, 2]
 
 
 async def test_a_job_that_has_ended_before_it_was_registered_runs_once(
