@@ -57,9 +57,8 @@ class BlockingQueue(Generic[V]):
 
             sent = emails.blocking.send(Email("ann"), delay="30m")
 
-        The options are those of `Queue.send`: `key`, `headers`, `delay`, `at`, `unique`, `priority`, `result`, `every`
-        and `tz`. Raises `DeliveryError` if the job cannot be stored, also if its `unique` key has more than 1,000
-        bytes. Raises ValueError if an option is wrong in another way.
+        The options are those of `Queue.send`. Raises `DeliveryError` if the job cannot be stored, also if its `unique`
+        key has more than 1,000 bytes. Raises ValueError if an option is wrong in another way.
         """
         sent = self._sender.calls.run(lambda: self._queue.send(value, **options))
         return BlockingSentJob(self._sender, sent)

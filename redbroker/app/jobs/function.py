@@ -97,8 +97,7 @@ class FunctionSender(Generic[P, R]):
 
             await resize.options(delay="30m", unique="image-7").send(7)
 
-        The options are `key`, `headers`, `delay`, `at`, `unique`, `priority`, `result`, `every` and `tz`. Raises
-        TypeError for another one.
+        Raises TypeError for an unknown option.
 
         `queue` is another queue that declares this function, or its name. The options of that declaration then apply.
         Raises ValueError if the queue does not declare the function.
