@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin import groups, topics
@@ -9,11 +10,13 @@ from redbroker.admin.effects import describe_effects, load_work
 from redbroker.admin.queues import build_not_found_error, change_queue, queue_snapshot
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.queues import list_queue_topics
+from redbroker.base.errors import KafkaError
 from redbroker.base.units import format_count
 from redbroker.engine.metadata.configs import default_dlq_name
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.reports.queues import QueueSnapshot
 
 
 class Deletion(NamedTuple):
@@ -47,7 +50,20 @@ async def plan_deletion(cluster: Cluster, queue: str) -> Deletion:
     sentences = []
     for name in names:
         sentences += await describe_effects(cluster, "delete topic", name)
+    with suppress(KafkaError):  # a half deleted queue has no snapshot
+        if sets := _describe_unfinished_sets(await queue_snapshot(cluster, queue, sets="first")):
+            sentences.append(f"Queue {queue} loses {sets}: no final job runs, but members in other queues still do.")
     return Deletion(names, has_group, sentences)
+
+
+def _describe_unfinished_sets(snapshot: QueueSnapshot) -> str:
+    """Return `2 unfinished job sets`, or an empty string if the snapshot of a queue lists none."""
+    sets = snapshot.get("sets") or []
+    count = sum(row["state"] != "finished" for row in sets)
+    if not count:
+        return ""
+    description = format_count(count, "unfinished job set")
+    return f"at least {description}" if snapshot.get("has_more_sets") else description
 
 
 async def _find_topics_of_queue(cluster: Cluster, queue: str) -> list[str]:
@@ -81,18 +97,21 @@ async def delete_queue(cluster: Cluster, queue: str) -> Deletion:
 
 
 async def plan_emptying(cluster: Cluster, queue: str) -> str:
-    """Return two sentences about what `empty_queue` would remove now, and what it would keep."""
-    snapshot = await queue_snapshot(cluster, queue)
+    """Return sentences about what `empty_queue` would remove now, and what it would keep."""
+    snapshot = await queue_snapshot(cluster, queue, sets="first")
     waiting = snapshot["waiting"] or 0
     delayed = snapshot["delayed"] or 0
     retrying = snapshot["retrying"] or 0
     lost_jobs = format_count(waiting + delayed + retrying, "unfinished job")
     running_jobs = format_count(snapshot["running"] or 0, "running job")
     schedules = format_count(len(snapshot["schedules"]), "schedule")
-    return (
+    sentences = (
         f"Queue {queue} loses {lost_jobs}: {waiting:,} waiting, {delayed:,} delayed, {retrying:,} retrying."
         f" It keeps {running_jobs}, {schedules} and its dead letters."
     )
+    if sets := _describe_unfinished_sets(snapshot):
+        sentences += f" It also keeps {sets}: removed members count as cancelled, and the final jobs still run."
+    return sentences
 
 
 async def empty_queue(cluster: Cluster, queue: str) -> int:

@@ -18,6 +18,7 @@ from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster, QueueChange
+    from redbroker.admin.reports.job_sets import SetPage
     from redbroker.admin.reports.queues import JobPage, QueueSnapshot
 
 PERMISSIONS = {
@@ -60,12 +61,15 @@ async def build_not_found_error(cluster: Cluster, queue: str) -> KafkaError:
     return KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, f"there is no queue {quote_name(queue)}{suggestion}")
 
 
-async def queue_snapshot(cluster: Cluster, queue: str, *, next_delayed: str = "none") -> QueueSnapshot:
+async def queue_snapshot(
+    cluster: Cluster, queue: str, *, next_delayed: str = "none", sets: str = "none"
+) -> QueueSnapshot:
     """Load the current state of a queue. Raises GROUP_ID_NOT_FOUND.
 
-    `next_delayed` says how much of the next delayed jobs is loaded: "none", "short" or "whole".
+    `next_delayed` says how much of the next delayed jobs is loaded: "none", "short" or "whole". `sets` says which
+    job sets are listed: "none" or "first".
     """
-    snapshot = await cluster.load_report(catalog.QUEUE_SNAPSHOT, queue, next_delayed=next_delayed)
+    snapshot = await cluster.load_report(catalog.QUEUE_SNAPSHOT, queue, next_delayed=next_delayed, sets=sets)
     if snapshot is None:
         raise await build_not_found_error(cluster, queue)
     return snapshot
@@ -92,11 +96,24 @@ async def load_jobs(cluster: Cluster, queue: str, state: str, after: str = "", l
     return page
 
 
+async def load_set(cluster: Cluster, queue: str, id: str, after: str = "") -> SetPage:
+    """Return a job set with a page of its members that have not succeeded. Raises `UsageError` if there is none."""
+    page = await cluster.load_report(catalog.QUEUE_SET, queue, id=id, after=after)
+    if page is not None:
+        return page
+    if queue not in await list_queue_names(cluster):
+        raise await build_not_found_error(cluster, queue)
+    raise UsageError(
+        f"queue {queue} has no job set {quote_name(id)}; it may have expired. The id of a set begins with the queue of"
+        f" its final job, and `redbroker queue describe {queue}` lists those of this one"
+    )
+
+
 # --- changes ------------------------------------------------------------------------------------------------------
 
 
 async def cancel_job(cluster: Cluster, queue: str, name: str) -> None:
-    """Cancel a job, or delete a schedule. Raises `UsageError` if there is none, or if the job cannot be stopped."""
+    """Cancel a job or a set, or delete a schedule. Raises `UsageError` if there is none, or it cannot be stopped."""
     if await change_queue(cluster, queue, "cancel", name) == "running":
         raise UsageError(
             f"job {quote_name(name)} runs, and cannot be stopped, because it was sent without result=; fix: wait for"
@@ -143,5 +160,6 @@ async def change_queue(cluster: Cluster, queue: str, change: QueueChange, name: 
         raise UsageError(
             f"queue {queue} has no schedule and no waiting job {quote_name(name) or repr(name)}; it may have ended."
             f" `redbroker queue jobs {queue}` lists the jobs, and `redbroker queue describe {queue}` the schedules"
+            " and job sets"
         )
     return outcome

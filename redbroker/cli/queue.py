@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from rich.console import RenderableType
 
     from redbroker.admin.cluster import Cluster
+    from redbroker.admin.reports.job_sets import SetPage, SetRow
     from redbroker.admin.reports.queues import JobPage, JobRow, QueueRow, QueueSnapshot, ScheduleRow
 
 app = typer.Typer(no_args_is_help=True, help="Show job queues, cancel or start their jobs, and pause them.")
@@ -90,21 +91,38 @@ def describe(
     every_s: EveryOption = 1.0,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
+    set_id: Annotated[
+        str, typer.Option("--set", metavar="ID", help="Show this job set instead.", show_default=False)
+    ] = "",
+    after: Annotated[str, typer.Option(metavar="CURSOR", help="Continue its members.", show_default=False)] = "",
 ) -> None:
     """Show the partitions of a queue, its processes, its limits, the attempts of each function in the last hour, its
-    schedules, the next delayed jobs, the configs of its group, and other groups that hold finished jobs back.
+    job sets and schedules, the next delayed jobs, the configs of its group, and other groups that hold finished jobs
+    back.
+
+    With --set, it shows the progress of one job set, and those of its members that have not succeeded.
     """
-    from redbroker.admin.queues import queue_snapshot
+    from redbroker.admin.queues import load_set, queue_snapshot
+
+    if after and not set_id:
+        raise UsageError("--after continues the members of a job set; fix: add --set")
+
+    async def print_set(cluster: Cluster) -> None:
+        load_page = partial(load_set, cluster, name, set_id, after)
+        if watching:
+            await watch(load_page, partial(render_set, name), every_s, output)
+        else:
+            print_page(output, await load_page(), partial(render_set, name))
 
     async def print_queue(cluster: Cluster) -> None:
         extent = "whole" if output is Format.JSON else "short"
-        load_snapshot = partial(queue_snapshot, cluster, name, next_delayed=extent)
+        load_snapshot = partial(queue_snapshot, cluster, name, next_delayed=extent, sets="first")
         if watching:
             await watch(load_snapshot, render_queue, every_s, output)
         else:
             print_page(output, await load_snapshot(), render_queue)
 
-    run_with_cluster(load_settings_preferring_redis(storage), print_queue)
+    run_with_cluster(load_settings_preferring_redis(storage), print_set if set_id else print_queue)
 
 
 @app.command()
@@ -187,6 +205,8 @@ def cancel(
 
     A function in a thread goes on until it asks whether it is cancelled, or until its process stops. A schedule in the
     code of an app comes back when the app starts: first remove it there.
+
+    The id of a job set cancels its unfinished members. Its final job still runs, unless the set was still open.
     """
     settings = load_settings_preferring_redis(storage)
     if not confirm(f"cancel {job} of queue {name}", yes=yes, dry_run=dry_run, output=output):
@@ -381,6 +401,49 @@ def render_jobs(state: str, jobs: Sequence[JobRow]) -> RenderableType:
     return build_table(drop_empty_columns(rows))
 
 
+def render_sets(sets: Sequence[SetRow]) -> RenderableType:
+    """Return a table with the progress of job sets. Outcomes that no member has get no column."""
+    rows = [
+        {
+            "job set": row["id"],
+            "final job": row["final"],
+            "state": f"{row['state']}, cancelled" if row["is_cancelled"] else row["state"],
+            "ended": f"{row['total'] - row['unfinished']:,} of {row['total']:,}",
+            "failed": row["failed"] or None,
+            "expired": row["expired"] or None,
+            "cancelled": row["cancelled"] or None,
+            "age_s": max(0.0, time.time() - row["opened_ms"] / 1000),
+        }
+        for row in sets
+    ]
+    return build_table(drop_empty_columns(rows))
+
+
+def render_set(queue: str, page: SetPage) -> RenderableType:
+    """Return the page of `queue describe --set`: the progress of a set, and its members that have not succeeded."""
+    from rich.console import Group as Lines
+    from rich.text import Text
+
+    members = [
+        {
+            "member": row["id"],
+            "queue": row["queue"],
+            "function": row["function"],
+            "arguments": shorten(row["arguments"]),
+            "state": row["state"],
+            "error": shorten(row["error"]),
+        }
+        for row in page["members"]
+    ]
+    lines = [render_sets([page])]
+    if members:
+        lines += ["", build_table(drop_empty_columns(members))]
+    if page["next"] is not None:
+        command = format_command("queue describe", queue, options=["--set", page["id"], "--after", str(page["next"])])
+        lines.append(Text(f"more: {command}"))
+    return Lines(*lines)
+
+
 def shorten(value: object) -> str | None:
     """Return a value as a string, cut off with `…` if it is too long for a table. None stays None."""
     if value is None:
@@ -450,6 +513,10 @@ def render_queue(queue: QueueSnapshot) -> RenderableType:
     configs = [{"group config": name, "value": value} for name, value in (queue["configs"] or {}).items()]
     tables: list[Sequence[Mapping[str, object]]] = [limits, functions, schedules, delayed, configs]
     lines: list[RenderableType] = [render_summary([queue]), "", *render_details(queue)]
+    if sets := queue.get("sets"):
+        lines += ["", render_sets(sets)]
+    if queue.get("has_more_sets"):
+        lines.append("there are more job sets; --set ID shows any of them")
     for rows in tables:
         if rows:
             lines += ["", build_table(rows)]

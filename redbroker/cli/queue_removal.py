@@ -37,6 +37,9 @@ def empty(
     The unique strings of these jobs become free, and their status is cancelled. Their records stay until `keep` ends,
     so `group seek` can run those without `result=`. The others are skipped as long as their status is stored.
     `topic trim --before end` and `group seek --to end` also remove delayed jobs, but not with a Kafka login.
+
+    A job set counts its removed members as cancelled, and still sends its final job. One that was already sent is
+    removed like any job.
     """
     from redbroker.admin.queue_removal import empty_queue, plan_emptying
 
@@ -60,6 +63,8 @@ def delete(
     """Delete a queue with its jobs, dead letters, schedules, group and configs. Stop its processes first.
 
     A dead-letter topic with a name of its own stays. So do results, until they expire.
+
+    The job sets of the queue are deleted, and send no final job. Those of other queues count lost members as failed.
     """
     from redbroker.admin.queue_removal import delete_queue, plan_deletion
 

@@ -37,6 +37,7 @@ from redbroker.jobs.records import (
 )
 from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.scheduled_jobs import send_scheduled_job
+from redbroker.jobs.set_ids import SetId
 from redbroker.wire.records import build_batch, iter_records, read_header, read_payload
 
 if TYPE_CHECKING:
@@ -109,13 +110,24 @@ class QueueChanges:
                 topics.append(topic)
         return topics
 
+    def locate_set(self, name: str) -> tuple[Topic, SetId] | None:
+        """Return the topic and the id of the job set with this name, or None if no set of this queue can have it."""
+        set_id = SetId.parse(name)
+        if set_id is None or set_id.queue != self._queue:
+            return None
+        return next(((topic, set_id) for topic in self.topics if topic.name == set_id.topic), None)
+
     # --- cancel --------------------------------------------------------------------------------------------------
 
     async def cancel(self, name: str) -> Changed:
         """Cancel the jobs, and delete the schedule, that an operator has named by a unique key, an id or a record.
 
-        There can be several jobs, because each priority has its own unique keys.
+        There can be several jobs, because each priority has its own unique keys. The id of a job set cancels that set.
         """
+        if location := self.locate_set(name):
+            topic, set_id = location
+            if await self._engine.job_sets.cancel(topic, set_id.id):
+                return "done"
         was_waiting = await self.cancel_unique(name, self.topics)
         outcomes = []
         async for job in self._find_jobs(name):

@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.dead_letters import DeadLetterRow
     from redbroker.admin.reports.delayed_jobs import DelayedMatches
     from redbroker.admin.reports.groups import GroupOffsets, GroupSnapshot
+    from redbroker.admin.reports.job_sets import SetPage
     from redbroker.admin.reports.lag import LagRow
     from redbroker.admin.reports.memory import MemoryReport
     from redbroker.admin.reports.progress import Progress
@@ -76,6 +77,8 @@ ALL_GROUPS_RENAMES: Report[list[Rename]] = Report("groups.renames")
 QUEUE_SNAPSHOT: Report[QueueSnapshot | None] = Report("queue")
 QUEUE_JOBS: Report[JobPage | None] = Report("queue.jobs")
 """A page of jobs. It takes the options `state`, `after` and `limit`."""
+QUEUE_SET: Report[SetPage | None] = Report("queue.set")
+"""A job set with a page of its members. It takes the options `id` and `after`."""
 ALL_QUEUES: Report[list[QueueRow]] = Report("queues")
 ALL_QUEUES_DELAYED: Report[DelayedMatches] = Report("queues.delayed")
 """The jobs beside the log that contain one of the option `needles`."""

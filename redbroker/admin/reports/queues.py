@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Final, NotRequired, TypedDict, cast
 
 from redbroker.admin.reports import ReportRequest, groups
 from redbroker.admin.reports.groups import GroupSnapshot
+from redbroker.admin.reports.job_sets import SetRow, list_sets
 from redbroker.admin.reports.outages import OutageRow
 from redbroker.admin.reports.queue_limits import LimitRow, count_running, load_limits
 from redbroker.admin.reports.topics import count_records_in_ranges
@@ -113,6 +114,9 @@ class QueueSnapshot(GroupSnapshot, QueueRow):
     """The configs of the group, which limit workers with Kafka's clients. None without the permission to see them."""
     next_delayed: list[DelayedJobRow] | None
     """None unless the reader may read all topics of the queue."""
+    sets: NotRequired[list[SetRow] | None]
+    has_more_sets: NotRequired[bool]
+    """`sets` is None unless it was asked for, and the reader may read all topics. Older workers omit both."""
     held_by: NotRequired[list[str | None] | None]
     """The other groups that keep finished jobs beyond `keep`, because they have not read them.
 
@@ -265,7 +269,8 @@ async def load_snapshot(engine: Engine, request: ReportRequest) -> QueueSnapshot
     """Return the current state of the requested queue, or None if it does not exist.
 
     Options leave out what the caller does not show. With `schedules="none"` or `next_delayed="none"`, that list is
-    empty. With `next_delayed="short"`, it has only the beginning of each job. Older workers ignore them.
+    empty. With `next_delayed="short"`, it has only the beginning of each job. Job sets are only listed with
+    `sets="first"`. Older workers ignore these options.
     """
     from redbroker.jobs.activity import load_function_stats
     from redbroker.jobs.changes import QueueChanges
@@ -284,6 +289,10 @@ async def load_snapshot(engine: Engine, request: ReportRequest) -> QueueSnapshot
     functions = cast("list[FunctionRow]", await load_function_stats(engine, name))
     may_see_configs = request.allows(Permission.DESCRIBE_CONFIGS_GROUP, name)
     next_delayed = await _load_next_delayed(engine, topics, request) if may_read_jobs else None
+    sets = None
+    has_more_sets = False
+    if may_read_jobs and request.options.get("sets") == "first":  # with the id of a set, a sender can add members
+        sets, has_more_sets = await list_sets(engine, name, topics)
     held_by = None
     with contextlib.suppress(KafkaError):  # the master of any group can be unreachable
         holding_groups = await _find_holding_groups(engine, name, topics)
@@ -295,6 +304,8 @@ async def load_snapshot(engine: Engine, request: ReportRequest) -> QueueSnapshot
         "functions": functions,
         "configs": configs if may_see_configs else None,
         "next_delayed": next_delayed,
+        "sets": sets,
+        "has_more_sets": has_more_sets,
         "held_by": held_by,
     }
 

@@ -2,7 +2,7 @@
 
 * `redbroker/admin/reports/index.py` lists the reports. Another name is UNSUPPORTED_VERSION.
 * A report omits the topics, groups and transactional ids that the client may not describe.
-* A queue needs the permission on its group and on all its topics. Its jobs need Read on the topics.
+* A queue needs the permission on its group and on all its topics. Its jobs and job sets need Read on the topics.
 * The jobs that a report on a queue loads count for the client's quota to consume.
 * Where an open transaction begins, and which dead letters were resent or dismissed, needs Read on the topic.
 * `group.hidden_retries` has names and counts of the retry topics of a group, with Read on their source.
@@ -76,7 +76,9 @@ PERMISSIONS = {
     "services": None,
 }
 """The permission on `name` for a report, or for all that begin with a word. None: the report has no name."""
-JOB_REPORTS = frozenset({"queue", "queue.jobs", "queues", "queues.delayed", "groups.progress", "topic.work"})
+JOB_REPORTS = frozenset(
+    {"queue", "queue.jobs", "queue.set", "queues", "queues.delayed", "groups.progress", "topic.work"}
+)
 """The reports that load jobs. Only a few of one user run at a time, and they count for the quota to consume."""
 
 
@@ -125,7 +127,8 @@ async def build_report_json(request: Any, ctx: RequestContext) -> bytes:
         ctx.require(permission, request.name)
     await refresh_topics(ctx)
     if subject == "queue":
-        topic_permission = Permission.READ_TOPIC if request.report == "queue.jobs" else Permission.DESCRIBE_TOPIC
+        shows_jobs = request.report in ("queue.jobs", "queue.set")
+        topic_permission = Permission.READ_TOPIC if shows_jobs else Permission.DESCRIBE_TOPIC
         for name in list_queue_topics(ctx.engine.topics.all(), request.name):
             ctx.require(topic_permission, name)
     report_request = ReportRequest(

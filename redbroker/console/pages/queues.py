@@ -1,4 +1,4 @@
-"""The list of job queues, and the page of each: its functions, schedules and processes, and its jobs by state."""
+"""The list of job queues, and the page of each: its functions, sets, schedules and processes, and its jobs."""
 
 from __future__ import annotations
 
@@ -62,6 +62,8 @@ async def show_queues(request: Request) -> Response:
 async def show_queue(request: Request, refused: str = "") -> Response:
     """Show a queue: `/queues/{queue}`. With `?state=waiting&after=…`, show its jobs in this state.
 
+    With `?set=ID&after=…`, show one of its job sets.
+
     `refused` is the reason why the last change was rejected. An open page renews its numbers with `?live=1`, which
     leaves out the jobs and the schedules.
     """
@@ -71,14 +73,15 @@ async def show_queue(request: Request, refused: str = "") -> Response:
     engine = console.engine
     state = request.query_params.get("state", "")
     after = request.query_params.get("after", "")
+    set_id = request.query_params.get("set", "").strip()
     is_live = request.query_params.get("live") == "1"
     user.require(Permission.DESCRIBE_GROUP, name)
     await engine.topics.reload()
     topics = list_queue_topics(engine.topics.all(), name)
     for topic in topics:
-        user.require(Permission.READ_TOPIC if state else Permission.DESCRIBE_TOPIC, topic)
-    options = {"next_delayed": "none"}
-    if state or is_live:
+        user.require(Permission.READ_TOPIC if state or set_id else Permission.DESCRIBE_TOPIC, topic)
+    options = {"next_delayed": "none", "sets": "none" if state or set_id else "first"}
+    if state or set_id or is_live:
         options["schedules"] = "none"
     report_request = _build_report_request(request, name)._replace(options=options)
     snapshot = await load_snapshot(engine, report_request)
@@ -101,6 +104,9 @@ async def show_queue(request: Request, refused: str = "") -> Response:
         "may_read_jobs": all(user.allows(Permission.READ_TOPIC, topic) for topic in topics),
         "may": is_allowed,
     }
+    if set_id:
+        job_set = await admin.load_set(get_cluster(request), name, set_id, after)
+        return render_page(request, "queues/set.html", job_set=job_set, after=after, **page_values)
     if state:
         job_page: dict[str, Any] = {"jobs": [], "next": None}
         if not is_live:

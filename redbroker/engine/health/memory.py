@@ -69,11 +69,13 @@ async def measure_partition(
     share_groups: list[bytes]
     delayed_count = 0
     unique_count = 0
+    set_entry_count = 0
     if has_rare_keys:
-        share_groups, delayed_count, unique_count = await asyncio.gather(
+        share_groups, delayed_count, unique_count, set_entry_count = await asyncio.gather(
             storage.call(keys.log, "HKEYS", keys.shares),
             storage.call(keys.log, "HLEN", keys.delayed_batches),
             storage.call(keys.log, "HLEN", keys.unique),
+            storage.call(keys.log, "HLEN", keys.sets),
         )
         measured_keys += rare_keys
         for group in share_groups:
@@ -90,7 +92,7 @@ async def measure_partition(
     return PartitionMemory(
         records=sum(sizes.values()) - delayed_bytes,
         delayed=delayed_bytes,
-        records_estimated=is_long or unique_count > samples,
+        records_estimated=is_long or max(unique_count, set_entry_count) > samples,
         delayed_estimated=delayed_count > samples,
         has_log=has_log,
     )

@@ -182,8 +182,16 @@ class JobSets:
 
     async def load_first(self, topic: Topic, count: int) -> list[StoredSet]:
         """Return up to `count` sets, by the time when they are checked or deleted. So running ones come early."""
+        return await self._load_range(topic, 0, count - 1)
+
+    async def load_last(self, topic: Topic, count: int) -> list[StoredSet]:
+        """Return up to `count` sets that are deleted last. Usually they are open, or have finished lately."""
+        return await self._load_range(topic, -count, -1)
+
+    async def _load_range(self, topic: Topic, first: int, last: int) -> list[StoredSet]:
+        """Return the sets between two indexes of `set_times`, without the deleted ones."""
         keys = self._partition_keys(topic)
-        ids = await self._storage.call(keys.set_times, "ZRANGE", keys.set_times, 0, count - 1)
+        ids = await self._storage.call(keys.set_times, "ZRANGE", keys.set_times, first, last)
         rows = await read_fields(self._storage, keys.sets, ids)
         sets = [StoredSet.unpack(id.decode(), row) for id, row in zip(ids, rows, strict=False)]
         return [job_set for job_set in sets if job_set is not None]
