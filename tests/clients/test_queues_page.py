@@ -30,9 +30,24 @@ def read_blocks(page: str, language: str = "python") -> list[str]:
     return re.findall(rf"^```{language}\n(.*?)^```", (GUIDES / page).read_text(), re.M | re.S)
 
 
-FIRST, TASKS, WEB, RETRY, OUTAGE, DELAY, SCHEDULE, UNIQUE, RESULT, LIMITS, TESTS, QUEUES, SHIPPING = read_blocks(
-    "queues.md"
-)
+(
+    FIRST,
+    TASKS,
+    WEB,
+    RETRY,
+    OUTAGE,
+    DELAY,
+    SCHEDULE,
+    EXPIRES,
+    UNIQUE,
+    UNIQUE_UNTIL,
+    RESULT,
+    LIMITS,
+    KEYS,
+    TESTS,
+    QUEUES,
+    SHIPPING,
+) = read_blocks("queues.md")
 
 
 async def run_blocks(*blocks: str, names: dict[str, Any] | None = None) -> dict[str, Any]:
@@ -109,6 +124,16 @@ async def test_delayed_and_unique_jobs_and_a_result(capsys: pytest.CaptureFixtur
         await run_blocks(DELAY, UNIQUE, RESULT, names=names)
         await t.advance(3600)
     assert capsys.readouterr().out.splitlines() == [f"invoice for order {order}" for order in (10, 9, 7, 8)]
+
+
+async def test_a_job_that_is_too_late_is_dropped() -> None:
+    names = await run_blocks(TASKS)
+    declaration, send = EXPIRES.split("\n\n\n")
+    await run_blocks(declaration, names=names)
+    async with names["app"].test(start=datetime(2040, 2, 1, tzinfo=UTC)) as t:
+        await run_blocks(DELAY, send, names=names)
+        await t.settle()
+        assert names["app"].health()["queues"][0]["expired"] == 1
 
 
 async def test_a_declared_schedule_and_one_that_is_sent(capsys: pytest.CaptureFixture[str]) -> None:
