@@ -121,7 +121,7 @@ class RemoteStore:
     wake = forward_to_worker(Calls.wake)
     report = forward_to_worker(Calls.report)
     _begin_unique = forward_to_worker(Calls.begin_unique)
-    open_set = forward_to_worker(Calls.open_set)
+    _open_set = forward_to_worker(Calls.open_set)
     add_members = forward_to_worker(Calls.add_members)
     close_set = forward_to_worker(Calls.close_set)
     read_unsent = forward_to_worker(Calls.read_unsent)
@@ -154,6 +154,17 @@ class RemoteStore:
             if not until_start or error.code is not ErrorCode.UNSUPPORTED_VERSION:
                 raise
         return await self._begin_unique(topic, number, offset, id, unique)
+
+    async def open_set(
+        self, topic: Topic, id: str, data: bytes, *, final: str, creator: str, unique: str, keep_ms: int
+    ) -> str:
+        """Store an open job set, and return its id. The error of a worker of 0.9.0 would not name what it lacks."""
+        try:
+            return await self._open_set(topic, id, data, final=final, creator=creator, unique=unique, keep_ms=keep_ms)
+        except KafkaError as error:
+            if error.code is not ErrorCode.UNSUPPORTED_VERSION:
+                raise
+            raise KafkaError(error.code, "A worker is too old for job sets. Fix: update the workers first.") from None
 
     async def cancel_unique(self, topic: Topic, unique: str) -> bool:
         """Cancel the waiting job, or delete the schedule, with a unique key. Return whether there was one.

@@ -123,7 +123,8 @@ class SetKeeper:
         If the set is cancelled, cancel all its members. Raises KafkaError.
         """
         store = SetStore(self._sender, SetId(self._queue.name, topic.name, job_set.id), CALL_TIMEOUT_S)
-        await send_unsent_members(store)
+        if await store.run(store.calls.read_members, "unsent", 0, 1):  # only then does a check need Write
+            await send_unsent_members(store)
         cancels = bool(job_set.is_cancelled)
         has_changed = False
         members = await store.run(store.calls.read_members, "sent", 0, FIRST_MEMBERS)
