@@ -16,7 +16,9 @@ if TYPE_CHECKING:
 EXTRA_JOBS_MAX = 1_000
 DELAY_S_MIN = 0.005
 DELAY_S_MAX = 1.0
-DELAY_GROWTH = 1.2
+DELAY_GROWTH = 1.1
+SMALL_READS_DELAY_S = 0.02
+"""Up to this delay, returned jobs are read in small numbers: large reads would slow down the jobs that are awaited."""
 
 
 class SearchPace:
@@ -47,7 +49,10 @@ class SearchPace:
 
     def end_read(self) -> None:
         """Set `extra_jobs` and `delay_s` by what was noted since the last call."""
-        self.extra_jobs = 0 if self._has_found else min(EXTRA_JOBS_MAX, 2 * self._returned_count)
+        if self._has_found:
+            self.extra_jobs = 0
+        elif self._has_advanced or self.delay_s > SMALL_READS_DELAY_S:
+            self.extra_jobs = min(EXTRA_JOBS_MAX, self.extra_jobs + 2 * self._returned_count)
         if self._has_found or self._has_advanced:
             self.delay_s = 0.0
         else:

@@ -13,6 +13,7 @@ import pytest
 
 from redbroker import Job, RedBroker, Retry
 from redbroker.app.jobs import lent_slots
+from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -64,6 +65,18 @@ async def test_thousands_of_parents_ahead_of_their_sub_jobs_begin_only_in_their_
 
     await asyncio.gather(*map(run, apps))
     assert counts["most"] <= 16 * app_count
+
+
+async def test_slots_are_lent_through_a_worker(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    redirect(monkeypatch, valkey, None)
+    app = RedBroker(valkey.url)
+    counts = Counter[str]()
+    queue = app.queue("reports", concurrency=2)
+    report = declare_reports(queue, queue, counts)
+    async with app:
+        await asyncio.gather(*map(report.send, range(20)))
+        await until(lambda: counts["done"] == 20)
+    assert counts["most"] <= 2
 
 
 @pytest.mark.parametrize("own_process", [False, True])
