@@ -12,6 +12,8 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, get_args, get_origin
 
+from pydantic import PydanticUserError
+
 from redbroker.app.jobs.value_codec import ValueCodec, has_form_as_lists
 from redbroker.base.callables import resolve_signature
 from redbroker.base.error_text import format_error
@@ -67,7 +69,7 @@ def get_result_codec(result_type: Any) -> ValueCodec:
     """Return the codec for results that need tagged JSON. Raises ValueError if no value of this type can be stored."""
     try:
         return ValueCodec(result_type)
-    except Exception:
+    except PydanticUserError:
         raise ValueError(
             f"JSON cannot store the type {result_type}. Fix: annotate and return a dict, a list, a str or an id."
         ) from None

@@ -89,7 +89,7 @@ class TagWriter:
         # The class of a lazy string, such as Django's `gettext_lazy`, has the methods of `str`.
         if hasattr(type(value), "casefold") or isinstance(value, AnyUrl):
             return write_string(value, path)
-        if isinstance(value, numbers.Integral):
+        if isinstance(value, numbers.Integral) and hasattr(value, "__index__"):  # a duration of numpy lacks it
             return int(value)
         if isinstance(value, float) and math.isfinite(value):
             return float(value)

@@ -7,6 +7,7 @@ refused. The writer finds out which by reading the value back.
 from __future__ import annotations
 
 import functools
+import gc
 from collections.abc import Callable, Iterator, Mapping
 from enum import Enum
 from typing import Annotated, Any
@@ -22,6 +23,7 @@ from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, make_
 SERIALIZER_OPTIONS = ((True, False), (True, True), (False, True))
 """Pydantic's `by_alias` and `round_trip`. Some models decode to an equal value only with the later combinations."""
 JSON_SCALARS = frozenset({str, int, float, bool, type(None)})
+JSON_TYPES = JSON_SCALARS | {dict, list}
 MISFIT_ADVICE = "Fix: convert the value to the annotated type, or annotate the type that it has."
 
 
@@ -137,9 +139,19 @@ def has_form_as_lists(value: Any, plain: bytes) -> bool:
 
     Such a form is a dict of lists for serializers and for `==`, although `form[key]` is a single value.
     """
-    if b'":[' not in plain:
+    if b'":[' not in plain or has_only_json_types(value):
         return False
     return any(isinstance(part, dict) and hasattr(type(part), "getlist") for part in iter_objects(value))
+
+
+def has_only_json_types(value: Any) -> bool:
+    """Return whether all parts of a value have exactly the types of JSON. The value must not contain itself."""
+    level = [value]
+    while level:  # this runs for ordinary jobs, so no Python code runs for each item
+        if not JSON_TYPES.issuperset(map(type, level)):
+            return False
+        level = gc.get_referents(*level)  # the items of all dicts and lists
+    return True
 
 
 def has_repeated_key(value: Any) -> bool:

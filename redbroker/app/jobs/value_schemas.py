@@ -29,7 +29,7 @@ def build_tagged_schema(annotation: Any, handler: Any) -> Any:
         import msgspec
 
         return core_schema.no_info_plain_validator_function(lambda value: msgspec.convert(value, type=annotation))
-    return rewrite_schema(build_plain_schema(annotation, handler), keep_collection)
+    return rewrite_schema(build_plain_schema(annotation, handler), accept_whole_type)
 
 
 def rewrite_schema(schema: Any, rewrite: Callable[[Any], Any]) -> Any:
@@ -49,11 +49,13 @@ def make_number_strict(schema: Any) -> Any:
     return schema | {"strict": True} if schema["type"] in ("int", "float", "bool") else schema
 
 
-def keep_collection(schema: Any) -> Any:
-    """Return a schema in which an `Iterable` remains its collection. Pydantic would make it an iterator."""
+def accept_whole_type(schema: Any) -> Any:
+    """Return a schema in which a `Decimal` may be infinite, and an `Iterable` is not turned into an iterator."""
+    if schema == core_schema.decimal_schema():
+        return core_schema.decimal_schema(allow_inf_nan=True)
     if schema["type"] != "generator":
         return schema
-    item = rewrite_schema(schema.get("items_schema", core_schema.any_schema()), keep_collection)
+    item = rewrite_schema(schema.get("items_schema", core_schema.any_schema()), accept_whole_type)
     return core_schema.union_schema(
         [
             core_schema.list_schema(item),
@@ -66,7 +68,11 @@ def keep_collection(schema: Any) -> Any:
 
 def has_open_type(schema: Any) -> bool:
     """Return whether some part of a schema may accept values of all types, as in `dict[str, Any]`."""
-    return any(part["type"] in ("any", "function-plain") for part in iter_schemas(schema))
+    for part in iter_schemas(schema):
+        is_bare_mapping = part["type"] == "dict" and "values_schema" not in part
+        if is_bare_mapping or part["type"] in ("any", "function-plain"):
+            return True
+    return False
 
 
 def list_classes(schema: Any) -> list[type]:

@@ -56,7 +56,7 @@ class ReturnDict(dict):
 
 
 class Hook(BaseModel):
-    url: HttpUrl = Field(alias="URL")
+    url: HttpUrl
     data: dict[str, Any]
     token: str = Field("", exclude=True)
 
@@ -119,6 +119,7 @@ def test_what_fits_arrives_equal_and_nothing_arrives_changed(annotated: tuple[An
         (Any, [ROW, {"$uuid": "no tag"}, {1: {2}}, deque([1]), float("inf")]),
         (list, [ip_address("::1"), ip_interface("10.0.0.1/8"), ip_network("10.0.0.0/8")]),
         (bytes, b"\x89PNG"),
+        (Decimal, Decimal("Infinity")),
         (str | Size, Size.SMALL),
         (str | Path, Path("a")),
         (Literal[Size.SMALL], Size.SMALL),
@@ -129,7 +130,7 @@ def test_what_fits_arrives_equal_and_nothing_arrives_changed(annotated: tuple[An
         (Iterable[str], {"a"}),
         (Pair, Pair(ID, b"\xff")),
         (Page[bytes], Page([b"\xff"])),
-        (Hook, Hook(URL="https://example.com", data=ROW)),
+        (Hook, Hook(url="https://example.com", data=ROW)),
         (RootModel[bytes], RootModel[bytes](b"\xff")),
         (list[Event], [Event(ID)]),
     ],
@@ -155,7 +156,7 @@ def test_a_value_keeps_its_types(carry: Any, annotation: Any, value: Any) -> Non
         (Sequence[int], range(2), [0, 1]),
         (AbstractSet[bytes], {b"\xff"}, frozenset({b"\xff"})),
         (list[Any], [Size.SMALL, Box(ID), Pair(1, 2)], ["s", {"content": ID}, (1, 2)]),
-        (list, [Hook(URL="https://example.com/", data={}, token="x")], [{"URL": "https://example.com/", "data": {}}]),
+        (list, [Hook(url="https://example.com/", data={}, token="x")], [{"url": "https://example.com/", "data": {}}]),
         *[(cls, FORM, FORM.dict()) for cls in (Any, dict, dict[str, str], dict[str, Any], Mapping, dict | None)],
         (list[Box], [Box({"form": FORM})], [Box({"form": FORM.dict()})]),
         *[(cls, REPEATED, {"tag": ["a", "b"]}) for cls in (dict[str, list[str]], dict[str, list])],
@@ -259,6 +260,15 @@ def test_a_job_that_does_not_fit_is_left_to_other_versions(tagged: bytes) -> Non
     with pytest.raises(UnknownCall) as error:
         make_signature(int | Size).decode(b'{"function":"f","arguments":[{"plain":{},"tagged":%b}]}' % tagged)
     assert "hunter2" not in str(error.value)
+
+
+def test_a_field_may_have_an_alias() -> None:
+    class Image(BaseModel):
+        content: bytes = Field(alias="Content")
+
+    image = Image(Content=b"\xff")
+    assert pass_argument(Any, image) == {"Content": b"\xff"}
+    assert pass_argument(Image, image) == image
 
 
 def test_a_reader_need_not_have_the_class() -> None:
