@@ -11,6 +11,7 @@ from pathlib import Path
 
 from redbroker.base.types import TopicPartition
 from redbroker.engine import keys
+from redbroker.engine.shares.job_sets import StoredSet
 
 PARTITION = TopicPartition("TOPIC", 0)
 HASH_COMMAND = re.compile(r"redis\.p?call\('H[A-Z]+', (?:[^()]|\([^()]*\))*")
@@ -34,6 +35,7 @@ def storage() -> Iterator[str]:
     names += task.store("STORE"), task.window("STORE", 0), task.references("STORE", b"KEY"), task.timers("STORE")
     names += task.clock_timers("STORE"), keys.answers_channel("rb", "PROCESS"), keys.copies_key(), keys.copies_key(0)
     yield from (f"key {name.decode()}" for name in names)
+    yield from (f"field of a job set {name}" for name in StoredSet._fields if name != "id")
     for script in (Path(keys.__file__).parent / "lua").rglob("*.lua"):
         for call in HASH_COMMAND.findall(script.read_text()):
             yield from (f"word in a hash {word}" for word in re.findall(r"'([a-z_]+)'", call))

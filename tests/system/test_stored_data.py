@@ -24,6 +24,7 @@ from tests.support.repetitions import in_long
 from tests.support.servers import Server, redis_binary
 from tests.support.worker import response_of
 from tests.system.stored import (
+    job_sets,
     labels,
     limits,
     losses,
@@ -166,13 +167,14 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
     with a_folder() as folder:
         facts = unpack(archive, folder)
         commands = commands_of(folder).read_bytes()
-    stored_names = *routes.STORED_NAMES, *seats.STORED_NAMES, *limits.STORED_NAMES
+    stored_names = *routes.STORED_NAMES, *seats.STORED_NAMES, *limits.STORED_NAMES, *job_sets.STORED_NAMES
     assert [name for name in stored_names if name not in commands] == []
     assert facts["losses"] == [["a.b_c-D", 0, 20, 12, YEAR_2020_MS + 1000]]
     assert facts["apps"]["mailing"]["states"]["duplicate"] == "delayed"
     assert facts["apps"]["routes"] == routes.RESULTS
     assert facts["apps"]["seats"] == seats.RESULTS
     assert facts["apps"]["limits"] == limits.RESULTS
+    assert facts["apps"]["job_sets"] == job_sets.RESULTS
     assert facts["apps"]["repairs"] == repairs.RESULTS
     assert facts["apps"]["resets"] == resets.RESULTS
     assert facts["labels"]

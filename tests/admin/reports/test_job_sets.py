@@ -89,7 +89,7 @@ def test_lists_are_bounded_and_memory_is_counted(valkey: Server, monkeypatch: py
     assert [len(page["members"]) for page in pages] == [50, 50, 21]
     assert len({row["id"] for page in pages for row in page["members"]}) == 121
     [part] = [part for part in as_json("memory")["parts"] if part["name"] == "documents.low"]
-    assert part["bytes"] > valkey.command("MEMORY", "USAGE", "rb:{documents.low:0}:sets", "SAMPLES", 0) > 20_000
+    assert part["memory_bytes"] > valkey.command("MEMORY", "USAGE", "rb:{documents.low:0}:sets", "SAMPLES", 0) > 20_000
 
 
 def test_the_console_shows_and_cancels_a_set(valkey: Server) -> None:

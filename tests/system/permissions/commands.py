@@ -15,7 +15,10 @@ from tests.system.permissions.actions import (
     to_write,
 )
 from tests.system.permissions.grants import Grants, on_group, on_topics
+from tests.system.permissions.scene import SET_IDS
 from tests.system.permissions.stage import ADDRESS, Stage
+
+RUNNING_SET = f"a.jobs:{SET_IDS['running_set']}"
 
 
 def run_command(line: str, needed: Grants, *, queue: str = "a.jobs", changes: bool = True) -> Action:
@@ -47,6 +50,8 @@ def list_commands() -> list[Action]:
     return [
         look("queue list --format json", frozenset()),
         look("queue describe a.jobs --format json", frozenset()),
+        look(f"queue describe a.jobs --set {RUNNING_SET} --format json", to_read(name)),
+        run_command(f"queue cancel a.jobs {RUNNING_SET} --yes", to_cancel(name)),
         look("queue jobs a.jobs --format json", to_read(name)),
         look("trace secret-of-a --values --format json", to_read(name)),
         look("queue delete a.jobs --dry-run", to_delete),
@@ -86,6 +91,8 @@ def list_console_actions() -> list[Action]:
     return [
         use_console("/queues", frozenset()),
         use_console(page, frozenset()),
+        use_console(f"{page}?set={RUNNING_SET}", to_read(name)),
+        use_console(page, to_cancel(name), {"change": "cancel", "job": RUNNING_SET}),
         use_console("/trace?value=retrying&values=1", frozenset()),
         *(use_console(f"{page}?state={state}", to_read(name)) for state in ("waiting", "retrying", "delayed")),
         use_console(page, on_group("alter_configs", name), {"change": "pause"}),

@@ -136,6 +136,8 @@ def _classify_in_partition(change: Change, topic: str, part: str, before: Conten
     if part in ("state", "epochs") and change.key not in before:
         return Effect("begins a log", topic, [on_topics("create", topic)])
     effect = _classify_in_log(change, topic, part) or _classify_in_queue(change, topic, part)
+    if part in ("sets", "set_members", "set_times"):
+        effect = _classify_in_sets(change, topic, part)
     if change.entry == EXPIRY and part in ("state", "producers"):
         return Effect("deletes a log", topic, [on_topics("delete", topic)])
     if effect and change.new is None:
@@ -169,12 +171,26 @@ def _classify_in_log(change: Change, topic: str, part: str) -> Effect | None:
     return None
 
 
+def _classify_in_sets(change: Change, topic: str, part: str) -> Effect:
+    write = on_topics("write", topic)
+    work = to_work(topic)
+    if part == "sets" and change.new is not None:
+        if change.entry.endswith(":final"):
+            return Effect("opens a job set", topic, [write])
+        if ":" in change.entry:
+            member_topic = change.new.split()[2].decode()
+            return Effect("adds a member to a job set", topic, [write | on_topics("write", member_topic)])
+        if "=" in change.entry or b"is_cancelled=1" in change.new:
+            return Effect("ends a member, or cancels a job set", topic, [work])
+    return Effect("notes the progress of a job set", topic, [write, work])
+
+
 def _classify_in_queue(change: Change, topic: str, part: str) -> Effect | None:
     write = on_topics("write", topic)
     work = to_work(topic)
     is_added = change.old is None
     if part == "delayed_batches" and is_added and DUE.encode() in change.new:
-        return Effect("sends the job of a schedule", topic, [work])
+        return Effect("sends the job of a schedule, or a final job", topic, [work])
     if part == "delayed_batches":
         return Effect("adds or removes a delayed job", topic, [write] if is_added else [work])
     if part in ("delayed", "unique"):

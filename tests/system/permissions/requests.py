@@ -11,15 +11,16 @@ from typing import Any, NamedTuple
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import alter_configs, incremental_alter_configs
 from redbroker.remote.queues.store import GROUP_RESOURCE
-from tests.support.queue_calls import Team
+from tests.support.queue_calls import MEMBER_BATCH, Team
 from tests.system.permissions.actions import Action, Outcome, get_topics, to_cancel, to_read, to_write
 from tests.system.permissions.grants import Grants, on_group, on_topics
-from tests.system.permissions.scene import MEMBER, RUNNING_OFFSET
+from tests.system.permissions.scene import MEMBER, RUNNING_OFFSET, SET_IDS
 from tests.system.permissions.stage import Stage
 
 QUEUE = "a.jobs"
 WORK = to_cancel(QUEUE)
 RUNNING = [RUNNING_OFFSET, RUNNING_OFFSET]
+MEMBER_OF_B = ["d" * 16, "b.jobs", "b.jobs", 0, 0, len(MEMBER_BATCH)]
 
 
 class Call(NamedTuple):
@@ -61,6 +62,17 @@ CALLS = [
     Call("has_limits", WORK, changes=False),
     Call("copied", WORK, {"first": RUNNING_OFFSET, "last": RUNNING_OFFSET}, changes=None),
     Call("report", WORK, {"texts": {"a.jobs:0:4": b""}}, changes=None),
+    Call("open_set", to_write(QUEUE)),
+    Call("add_members", to_write(QUEUE) | to_write("b.jobs"), {"members": [MEMBER_OF_B]}, job="running_set"),
+    Call("close_set", to_write(QUEUE), job="open_set"),
+    *(Call("read_unsent", to_write(QUEUE), job=kind, changes=False) for kind in SET_IDS),
+    Call("mark_sent", to_write(QUEUE), job="unsent_set"),
+    Call("read_set", to_read(QUEUE), job="running_set", changes=False),
+    Call("read_members", to_read(QUEUE), job="running_set", changes=False),
+    Call("cancel_set", WORK, job="running_set"),
+    Call("find_member", WORK, job="running_set", changes=False),
+    Call("end_member", WORK, job="running_set"),
+    Call("take_due_sets", WORK),
 ]
 
 

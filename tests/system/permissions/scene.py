@@ -9,10 +9,13 @@ from redbroker import Connection, Producer, RedBroker, Retry
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.interface import require_redis
+from redbroker.engine.shares.job_sets import SetMember
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.jobs.redis_store import RedisStore
+from tests.support.queue_calls import ID, MEMBER_BATCH
 from tests.support.virtual_redis import VirtualRedis
 from tests.support.waiting import until
+from tests.support.worker import a_batch
 from tests.system.permissions.grants import OLD_RETRIES
 
 QUEUES = {"a.jobs": ("a.jobs", "a.jobs.high", "a.jobs.low"), "b.jobs": ("b.jobs",)}
@@ -24,6 +27,7 @@ DUE = "is-due"
 MEMBER = "ann"
 RUNNING_OFFSET = 5
 """The job that `MEMBER` has locked."""
+SET_IDS = {"open_set": "a" * 16, "unsent_set": "b" * 16, "running_set": "c" * 16}
 
 
 class Scene(NamedTuple):
@@ -36,10 +40,11 @@ class Scene(NamedTuple):
 
 async def build_scene(redis: VirtualRedis) -> Scene:
     """Let both teams use their queues over Redis, and return what is stored a minute later."""
-    ids = {}
+    ids = dict(SET_IDS)
     for name in reversed(QUEUES):  # the ids of team a stay
         await _finish_jobs(redis, name, ids)
         await _send_jobs(redis, name, ids)
+    await _leave_sets(redis)
     await _produce_records(redis)
     await _leave_retry(redis)
     await asyncio.sleep(60)
@@ -104,6 +109,22 @@ async def _lock_jobs(engine: Engine, name: str) -> None:
     store = RedisStore(engine, name)
     await store.take_permits(MEMBER, sequence=1, lease_ms=3_600_000, held_limits=[("", 5, 1_000, 2, 0)], wanted=[0])
     assert await store.park(engine.topics.all()[name], 0, MEMBER, function="f", offsets=[RUNNING_OFFSET + 1])
+
+
+async def _leave_sets(redis: VirtualRedis) -> None:
+    """Leave job sets of team a, each with one member. An unsent member is no secret: senders may read it."""
+    name = "a.jobs"
+    secret_call = a_batch(f'{{"function":"f","arguments":{{"text":"{SECRET}{name} "}}}}'.encode())
+    async with Connection(redis.url) as connection:
+        engine = require_redis(connection.engine)
+        topic = engine.topics.all()[name]
+        for kind, id in SET_IDS.items():
+            await engine.job_sets.open(topic, id, a_batch(DUE.encode()), final="f", creator="", unique="", keep_ms=1)
+            batch = MEMBER_BATCH if kind == "unsent_set" else secret_call
+            await engine.job_sets.add(topic, id, [SetMember(ID, name, name, due_ms=0, delay_ms=0, batch=batch)])
+            if kind != "open_set":
+                await engine.job_sets.close(topic, id, total=1)
+        await engine.job_sets.mark_sent(topic, SET_IDS["running_set"], [1])
 
 
 async def _produce_records(redis: VirtualRedis) -> None:

@@ -31,6 +31,7 @@ from tests.system.stored import (
     apps,
     cluster,
     depot,
+    job_sets,
     labels,
     limits,
     losses,
@@ -111,6 +112,8 @@ async def begin_apps(storage: str, folder: Path) -> None:
             await seats.begin(storage)
         if limits.HAS_LIMITS:
             await limits.begin(storage, engine)
+        if job_sets.HAS_SETS:
+            await job_sets.begin(storage)
         await depot.begin(storage, engine)
         await mailing.begin(storage, engine, folder)
     await apps.begin(storage)
@@ -160,6 +163,8 @@ def finish(worker: Process, storage: str, folder: Path, *, has_all: bool) -> Any
         finished["seats"] = of_seats
     if of_limits := asyncio.run(limits.finish(storage)):
         finished["limits"] = of_limits
+    if of_sets := asyncio.run(job_sets.finish(storage)):
+        finished["job_sets"] = of_sets
     if (folder / repairs.DATABASE).exists():
         finished["repairs"] = repairs.finish(storage, folder)
         finished["resets"] = resets.finish(storage)
