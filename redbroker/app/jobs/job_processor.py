@@ -45,8 +45,9 @@ from redbroker.base.folded_log import RateLimitedLog, Reminders
 from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import record_error
 from redbroker.engine.shares.results import UNFINISHED_MS
-from redbroker.jobs.expiry import read_expiry_ms
-from redbroker.jobs.records import parse_function_name, read_job_id, wants_result
+from redbroker.jobs.expiry import EXPIRED_RESULT, read_expiry_ms
+from redbroker.jobs.records import parse_function_name, read_job_id, to_state_id, wants_result
+from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.set_ids import has_set
 
 if TYPE_CHECKING:
@@ -240,6 +241,10 @@ class JobProcessor:
         is_in_set = attempt is not None and has_set(record)
         if is_in_set and not await self._admit_member(job, attempt, callee.retry):
             return
+        if attempt is not None and job.attempt > 1 and await self._is_stored_as_expired(record):
+            await self.endings.end(record, "expired")
+            job.finish()
+            return
         if attempt is not None and not await attempt.begin(min(job.attempt, callee.retry.attempts)):
             await self.endings.end(job.record, "cancelled")
             job.finish()
@@ -252,6 +257,9 @@ class JobProcessor:
             self._warn_if_cancel_expired(record)
         if job.is_overdue:
             await job.confirm_lock()
+        if record.headers and self.has_expired(job):  # the requests so far may have waited for Redis
+            await self.expire(job)
+            return
         context = None
         if handler.needs_context:
             context = Job(record, job.attempt, callee.name, is_last_attempt=job.attempt >= callee.retry.attempts)
@@ -310,6 +318,8 @@ class JobProcessor:
 
     async def _admit_member(self, job: LockedJob, attempt: Attempt | None, retry: Retry) -> bool:
         """Return whether a job of a set may run. If it has ended before, or its set is cancelled, finish it instead."""
+        if job.attempt > 1:  # a process may have died after storing its result, and before telling its set
+            await self.sets.report_end(job.record)
         status = await self.sets.check_start(job.record)
         if status == "unfinished":
             return True
@@ -320,6 +330,13 @@ class JobProcessor:
             await self.endings.end(job.record, "cancelled", attempt)
         job.finish()
         return False
+
+    async def _is_stored_as_expired(self, record: ConsumerRecord) -> bool:
+        """Return whether a process has dropped a job with `result=`, but has died before acknowledging it."""
+        if read_expiry_ms(record.headers, record.timestamp_ms) == math.inf:
+            return False
+        state = await call_with_retries(functools.partial(self._store.read, to_state_id(read_job_id(record))))
+        return state is not None and state.value == EXPIRED_RESULT
 
     def _keep_from_expiring(self, job: LockedJob, retry: Retry) -> None:
         """Count the interrupted first run of a job with `expires=` as an attempt, so that it is not dropped half done.
