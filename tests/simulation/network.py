@@ -58,6 +58,7 @@ class Network:
         self.troubles: defaultdict[str, Trouble] = defaultdict(Trouble)
         self.trace: list[str] | None = None
         self.on_acquire: Callable[[Process, bytes, list[Any]], None] = lambda *_: None
+        self.on_script: Callable[[Process, bytes], None] = lambda *_: None
         self.digest = hashlib.sha256()
         self.commands = 0
         self.redis.on_acked = lambda: [self.server.call_soon(each.serve) for each in self.links]
@@ -79,6 +80,8 @@ class Network:
         self.digest.update(b"%a %b" % (process.time(), b" ".join(words[:4])))
         if words[0] == b"EVALSHA" and SCRIPTS.get(words[1]) == b"acquire" and isinstance(reply, list):
             self.on_acquire(process, words[3], reply[4:])
+        if words[0] == b"EVALSHA" and not isinstance(reply, Exception):
+            self.on_script(process, SCRIPTS.get(words[1], b""))
         if self.trace is not None:
             command = b" ".join(SCRIPTS.get(each, each[:200]) for each in words)
             self.trace.append(f"{process.time():.5f} {process.name} {command!r:.1500} -> {reply!r:.500}\n")

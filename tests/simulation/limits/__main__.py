@@ -15,18 +15,28 @@ from tests.simulation.limits.checker import LimitChecker
 from tests.simulation.limits.program import draw_program, draw_program_with_keys
 from tests.simulation.limits.run import Run
 from tests.simulation.repeatable import make_repeatable
+from tests.simulation.sets.checker import SetChecker
+from tests.simulation.sets.program import draw_program_with_sets
+from tests.simulation.sets.run import SetRun
+
+KINDS = {
+    "totals": (draw_program, Run, LimitChecker),
+    "keys": (draw_program_with_keys, Run, LimitChecker),
+    "sets": (draw_program_with_sets, SetRun, SetChecker),
+}
 
 
-def check_seed(seed: int, trace_path: Path | None, has_keys: bool) -> None:
+def check_seed(seed: int, trace_path: Path | None, kind: str) -> None:
     """Print the anomalies of a seed, and end the process without cleaning up, with 1 if there are any."""
     make_repeatable(seed)
     logging.disable()
-    program = draw_program_with_keys(seed) if has_keys else draw_program(seed)
-    run = Run(program, seed)
+    draw, run_class, checker_class = KINDS[kind]
+    program = draw(seed)
+    run = run_class(program, seed)
     if trace_path:
         run.network.trace = []
     history = run.run()
-    verdict = LimitChecker(program, history).check()
+    verdict = checker_class(program, history).check()
     outcome = "ok" if verdict.valid else "FAILED"
     print(f"{outcome} seed {seed}: {len(history.calls)} attempts, {run.network.commands:,} commands")
     for finding in verdict.findings.values():
@@ -45,14 +55,14 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("first", type=int)
     parser.add_argument("count", type=int)
-    parser.add_argument("--keys", action="store_true", help="add limits for each key, and restarts of Redis")
+    parser.add_argument("--kind", choices=KINDS, default="totals", help="limits in total, also for keys, or job sets")
     parser.add_argument("--all", action="store_true", help="continue after a seed has failed")
     parser.add_argument("--trace", type=Path, help="a file for the attempts and Redis commands of the last seed")
     options = parser.parse_args()
     load_apis()
     has_failed = False
     for seed in range(options.first, options.first + options.count):
-        child = multiprocessing.get_context("fork").Process(target=check_seed, args=(seed, options.trace, options.keys))
+        child = multiprocessing.get_context("fork").Process(target=check_seed, args=(seed, options.trace, options.kind))
         child.start()
         child.join()
         has_failed = has_failed or child.exitcode != 0

@@ -15,7 +15,7 @@ from tests.simulation.test_runs import ROOT
 from tests.support.repetitions import long_seeds, quick_and_long
 
 PLANTED_RUNS = 60
-KEYS = ("--keys",)
+KEYS = ("--kind", "keys")
 
 
 class Planted(NamedTuple):
