@@ -341,7 +341,7 @@ class JobProcessor:
     def _keep_from_expiring(self, job: LockedJob, retry: Retry) -> None:
         """Count the interrupted first run of a job with `expires=` as an attempt, so that it is not dropped half done.
 
-        Only the number of its attempt tells the next process that it has started.
+        Only the number of its attempt shows the next process that it has started.
         """
         record = job.record
         if job.attempt > 1 or read_expiry_ms(record.headers, record.timestamp_ms) == math.inf:
