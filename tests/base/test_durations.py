@@ -333,6 +333,10 @@ ARGUMENTS: dict[str, Effect] = {
     "Queue.worker(drain_s)": lambda d: worker(drain_s=d).drain_s,
     "Queue.worker(timeout_s)": lambda d: worker(timeout_s=d).targets[""].timeout_s,
     "FunctionDeclaration.__call__(timeout_s)": lambda d: functions(timeout_s=d).targets["f"].timeout_s,
+    "Queue.worker(soft_timeout_s)": lambda d: worker(soft_timeout_s=d, own_process=True).targets[""].soft_timeout_s,
+    "FunctionDeclaration.__call__(soft_timeout_s)": lambda d: (
+        functions(soft_timeout_s=d, own_process=True).targets["f"].soft_timeout_s
+    ),
     "SentJob.result(timeout_s)": functools.partial(result_wait, False),
     "BlockingSentJob.result(timeout_s)": functools.partial(result_wait, True),
     "AppTest.advance(seconds)": advanced,

@@ -267,8 +267,14 @@ class JobExecutor:
         self._return_timer = None
         waiting = self.jobs.waiting
         cutoff_s = self._loop.time() - WAIT_S_MAX
+        kept_jobs = []
         while waiting and waiting[0].since_s <= cutoff_s:
-            waiting.popleft().finish("return")
+            job = waiting.popleft()
+            if self.lent_slots.should_keep(job):
+                kept_jobs.append(job)
+            else:
+                job.finish("return")
+        waiting.extendleft(reversed(kept_jobs))
         self.has_room.set()
         if waiting:
             self._return_timer = self._loop.call_later(WAIT_S_MAX, self._return_overdue_jobs)

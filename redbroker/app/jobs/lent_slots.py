@@ -111,6 +111,10 @@ class LentSlots:
             return False
         return read_job_id(record) in self._demand.ids or self._find_function(record) not in self._parent_functions
 
+    def should_keep(self, job: LockedJob) -> bool:
+        """Return whether a locked job should stay here for a lent slot: if returned, it goes behind the backlog."""
+        return bool(self._demand.ids) and 0 < len(self._lenders) < len(self._running) and self.may_borrow(job)
+
     def report(self, job: LockedJob, event: WaitEvent, queue: str, job_id: str) -> None:
         """Note that a job begins or ends a wait for the job `job_id` of `queue`. It works in any event loop."""
         with contextlib.suppress(RuntimeError):  # the event loop is closed

@@ -51,7 +51,7 @@ class SearchPace:
         """Set `extra_jobs` and `delay_s` by what was noted since the last call."""
         if self._has_found:
             self.extra_jobs = 0
-        elif self._has_advanced or self.delay_s > SMALL_READS_DELAY_S:
+        elif self._has_advanced or self.delay_s >= min(SMALL_READS_DELAY_S, self._delay_s_max):
             self.extra_jobs = min(EXTRA_JOBS_MAX, self.extra_jobs + 2 * self._returned_count)
         if self._has_found or self._has_advanced:
             self.delay_s = 0.0

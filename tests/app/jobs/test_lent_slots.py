@@ -179,6 +179,27 @@ async def test_a_sub_job_that_can_start_only_later_gets_the_slot(cause: str) -> 
 
 
 @pytest.mark.virtual_time
+async def test_slow_sub_jobs_that_a_search_has_found_run_without_gaps() -> None:
+    app = RedBroker()
+    queue = app.queue("reports", concurrency=1, partitions=1, drain_s=0)
+    start_times_s = []
+
+    @queue.function
+    async def page() -> None:
+        start_times_s.append(asyncio.get_running_loop().time())
+        await asyncio.sleep(3)
+
+    @queue.function
+    async def report() -> None:
+        await asyncio.gather(*(call(page) for _ in range(4)))
+
+    async with app.test():
+        await asyncio.gather(*(report.send() for _ in range(200)))
+        await asyncio.sleep(11)
+    assert start_times_s[3] - start_times_s[0] == pytest.approx(9, abs=0.1)
+
+
+@pytest.mark.virtual_time
 async def test_a_queue_that_only_waits_for_another_keeps_its_order(caplog: pytest.LogCaptureFixture) -> None:
     app = RedBroker()
     events = []
