@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 
 _WITNESS = logging.getLogger(__name__)
-"""It logs nothing, so nobody disables it on purpose."""
+"""It logs nothing, so no user disables it on purpose."""
 
 
 def list_loggers() -> list[logging.Logger]:
