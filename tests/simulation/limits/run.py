@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import time
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 from redbroker import Connection, Job, RedBroker, Retry
@@ -106,7 +108,7 @@ class Run(BaseRun):
             self._sent_jobs[job.number] = sent
         if job.cancel_after_s is not None:
             await asyncio.sleep(job.cancel_after_s)
-            if await sent.cancel():
+            if await self._repeat_during_restart(sent.cancel):
                 self.history.cancelled_s[job.number] = time.monotonic()
             await self._note_status(job.number)
 
@@ -116,14 +118,7 @@ class Run(BaseRun):
         began_s = time.monotonic()
         while True:
             await asyncio.sleep(LOOK_INTERVAL_S)
-            try:
-                [row] = await cluster.load_report(catalog.ALL_QUEUES)
-            except KafkaError:
-                if any(
-                    fault.kind == "restart" and time.monotonic() < fault.ended_s + LOCK_S for fault in history.faults
-                ):
-                    continue
-                raise
+            [row] = await self._repeat_during_restart(lambda: cluster.load_report(catalog.ALL_QUEUES))
             history.rows.append((time.monotonic(), dict(row)))
             for number in self._list_disturbed_jobs():
                 await self._note_status(number)
@@ -143,6 +138,17 @@ class Run(BaseRun):
                         numbers.add(call.job)
         return sorted(numbers & self._sent_jobs.keys())
 
+    async def _repeat_during_restart(self, call: Callable[[], Awaitable[Any]]) -> Any:
+        """Return the result of a user's call. Raises its KafkaError, unless a restart of Redis explains that."""
+        while True:
+            try:
+                return await call()
+            except KafkaError:
+                restart_ends_s = [fault.ended_s for fault in self.history.faults if fault.kind == "restart"]
+                if time.monotonic() > max(restart_ends_s, default=-math.inf) + LOCK_S:
+                    raise
+            await asyncio.sleep(LOOK_INTERVAL_S)
+
     async def _note_status(self, number: int) -> None:
-        status = await self._sent_jobs[number].status()
+        status = await self._repeat_during_restart(self._sent_jobs[number].status)
         self.history.statuses.append(Status(number, status.state, status.attempt, status.result))
