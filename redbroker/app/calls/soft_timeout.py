@@ -28,8 +28,8 @@ class SoftTimeout(Exception):
     - In `app.test()`, `t.advance` raises it. There, a blocking call such as `time.sleep` finishes first.
     """
 
-    def __str__(self) -> str:
-        return super().__str__() or "The function took longer than soft_timeout_s."
+    def __init__(self, message: str = "The function took longer than soft_timeout_s.") -> None:
+        super().__init__(message)
 
 
 def parse_soft_timeout_s(soft_timeout_s: Duration | None) -> float | None:

@@ -204,7 +204,7 @@ class JobFetcher:
         async with self._read_lock:
             with self._locks.reading():
                 await self._lock_jobs(max_jobs, is_search=True)
-        pace.end_read()
+        pace.end_read(executor.lent_slots.longest_awaited_id)
         with contextlib.suppress(TimeoutError):
             async with timeout(pace.delay_s):
                 await executor.has_room.wait()

@@ -92,6 +92,11 @@ class LentSlots:
         """How many jobs wait for a result."""
         return len(self._lenders)
 
+    @property
+    def longest_awaited_id(self) -> str | None:
+        """The id of the job of this queue for which this process has waited longest."""
+        return next(iter(self._demand.ids), None)
+
     def is_lender(self, job: LockedJob) -> bool:
         """Return whether a job waits for a result."""
         return job in self._lenders

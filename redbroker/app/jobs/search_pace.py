@@ -17,8 +17,8 @@ EXTRA_JOBS_MAX = 1_000
 DELAY_S_MIN = 0.005
 DELAY_S_MAX = 1.0
 DELAY_GROWTH = 1.1
-SMALL_READS_DELAY_S = 0.02
-"""Up to this delay, returned jobs are read in small numbers: large reads would slow down the jobs that are awaited."""
+OVERDUE_S = 0.5
+"""Until one job is awaited for so long, returned jobs are read in small numbers: most awaited jobs are new ones."""
 
 
 class SearchPace:
@@ -27,6 +27,9 @@ class SearchPace:
     def __init__(self, clock: Clock) -> None:
         # After a jump of its clock, a test gives the jobs that are due only a moment of real time.
         self._delay_s_max = DELAY_S_MIN if isinstance(clock, ManualClock) else DELAY_S_MAX
+        self._now_s = clock.now_s
+        self._longest_awaited_id: str | None = None
+        self._overdue_at_s = 0.0
         self._last_offsets = dict[tuple[str, int], int]()  # of the returned jobs, by topic and partition
         self._returned_count = 0
         self._has_advanced = False
@@ -47,11 +50,15 @@ class SearchPace:
             self._last_offsets[partition] = record.offset
             self._has_advanced = True
 
-    def end_read(self) -> None:
+    def end_read(self, longest_awaited_id: str | None) -> None:
         """Set `extra_jobs` and `delay_s` by what was noted since the last call."""
-        if self._has_found:
+        if longest_awaited_id != self._longest_awaited_id:
+            self._longest_awaited_id = longest_awaited_id
+            self._overdue_at_s = self._now_s() + OVERDUE_S
+        is_overdue = self._now_s() >= self._overdue_at_s  # finding other jobs must not slow down the search for it
+        if self._has_found and not is_overdue:
             self.extra_jobs = 0
-        elif self._has_advanced or self.delay_s >= min(SMALL_READS_DELAY_S, self._delay_s_max):
+        elif self._has_advanced or is_overdue:
             self.extra_jobs = min(EXTRA_JOBS_MAX, self.extra_jobs + 2 * self._returned_count)
         if self._has_found or self._has_advanced:
             self.delay_s = 0.0
