@@ -3,7 +3,7 @@
 -- It returns the number of each member that is not sent to its queue yet, and 0 for the others. It returns -1 for one
 -- that is too late, because all members have ended or the set is gone.
 --
--- KEYS     state sets set_members set_times schedules
+-- KEYS     sets set_members set_times
 -- ARGV     id
 -- REST     token member
 -- RETURNS  number...

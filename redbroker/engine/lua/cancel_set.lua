@@ -2,7 +2,7 @@
 --
 -- From now on no member starts. The process that checks the set next cancels the members one by one.
 --
--- KEYS     state sets set_members set_times schedules
+-- KEYS     sets set_times schedules
 -- ARGV     id
 -- RETURNS  cancelled
 -- USES     clock job_sets write_for_wait

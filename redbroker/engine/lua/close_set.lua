@@ -3,7 +3,7 @@
 -- If another set with the same creator or unique key was closed first, this one is discarded, and the id of that set is
 -- returned. `total` is how many members the caller has added. With a `total` of -1, an open set is discarded.
 --
--- KEYS     state sets set_members set_times schedules
+-- KEYS     sets set_times schedules
 -- ARGV     id total:int
 -- RETURNS  id
 -- ERRORS   INVALID_RECORD_STATE
@@ -13,8 +13,8 @@ local DISCARD = -1
 local REPEATED_MS = 120000 -- for so long, a repeated call finds a discarded duplicate
 
 local function reject_missing_set()
-  return reject('INVALID_RECORD_STATE', 'the job set is gone: it was cancelled while it was open, it had no new job for '
-    .. 'a day, or Redis has lost its data; fix: create it again')
+  return reject('INVALID_RECORD_STATE', 'the job set is gone: it was cancelled while it was open, it had no new job '
+    .. 'for a day, or Redis has lost its data; fix: create it again')
 end
 
 write_for_wait(sets)

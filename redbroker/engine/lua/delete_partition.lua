@@ -7,7 +7,8 @@
 -- `held` selects how the key expires, see lib/expire.lua.
 --
 -- KEYS     log state epochs producers times tail janitor compacted compacted_times transactions open aborted
--- KEYS     objects waste shares delayed delayed_batches unique schedules schedule_times sets set_members set_times resending
+-- KEYS     objects waste shares delayed delayed_batches unique schedules schedule_times
+-- KEYS     sets set_members set_times resending
 -- ARGV     topic_id created_ms:int marker_ms:int held:int
 -- RETURNS  deleted
 -- USES     share_keys announce expire

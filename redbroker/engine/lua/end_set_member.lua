@@ -3,7 +3,7 @@
 -- The first outcome of a member stays. An empty `token` stands for the final job. Unless that has failed, and may be
 -- redriven, the set is then kept for only `keep_ms` more.
 --
--- KEYS     state sets set_members set_times schedules
+-- KEYS     sets set_members set_times
 -- ARGV     id token outcome result
 -- RETURNS  is_complete
 -- USES     clock job_sets allow_when_full write_for_wait

@@ -5,7 +5,7 @@
 --   failed      it has failed for good
 --   ended       it has another outcome
 --
--- KEYS     state sets set_members set_times schedules
+-- KEYS     sets
 -- ARGV     id token
 -- RETURNS  status
 -- USES     job_sets

@@ -3,7 +3,7 @@
 -- The job becomes a delayed record that is due now (see delay.lua), and has the id of the set. `batch` is the stored
 -- final job with the current time, which a script cannot write into it because of the checksum.
 --
--- KEYS     state sets set_members set_times schedules shares delayed delayed_batches unique
+-- KEYS     sets set_times shares delayed delayed_batches unique
 -- ARGV     id lookup_key batch unfinished_ms:int
 -- RETURNS  done
 -- USES     clock job_sets delayed write_for_wait

@@ -2,7 +2,7 @@
 --
 -- While others are still unsent, it puts the next check of the set off, so that no second process sends them, too.
 --
--- KEYS     state sets set_members set_times schedules
+-- KEYS     sets set_members set_times
 -- ARGV     id
 -- REST     number
 -- RETURNS  done

@@ -2,7 +2,7 @@
 --
 -- If another set has the same creator or unique key, nothing is stored, and the id of that set is returned.
 --
--- KEYS     state sets set_members set_times schedules
+-- KEYS     state sets set_times
 -- ARGV     topic_id id final creator unique_key keep_ms:int batch
 -- RETURNS  id
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID

@@ -3,7 +3,7 @@
 -- `selection` is 'all', or else 'unsent' or 'sent', which are members of a running set that have not ended. For each
 -- member, the reply has its number, its job, and its ending or ''.
 --
--- KEYS     state sets set_members set_times schedules
+-- KEYS     sets set_members
 -- ARGV     id selection after:int count:int
 -- RETURNS  member...
 -- USES     job_sets

@@ -3,7 +3,7 @@
 -- A returned set is due again after half the time for which none of its members has ended, so that sets which wait for
 -- long cost little. `wait_ms` is the time until the next set is due, or -1.
 --
--- KEYS     state sets set_members set_times schedules
+-- KEYS     sets set_members set_times
 -- RETURNS  wait_ms id...
 -- USES     clock job_sets allow_when_full
 

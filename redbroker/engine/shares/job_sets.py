@@ -29,6 +29,19 @@ DISCARD = -1
 ALREADY_SENT = 0
 TOO_LATE = -1
 """What `JobSets.add` returns in place of the number of a member."""
+SCRIPT_KEYS = {
+    "open_set": ("state", "sets", "set_times"),
+    "add_set_members": ("sets", "set_members", "set_times"),
+    "close_set": ("sets", "set_times", "schedules"),
+    "mark_members_sent": ("sets", "set_members", "set_times"),
+    "find_set_member": ("sets",),
+    "end_set_member": ("sets", "set_members", "set_times"),
+    "finish_set": ("sets", "set_times", "shares", "delayed", "delayed_batches", "unique"),
+    "cancel_set": ("sets", "set_times", "schedules"),
+    "take_due_sets": ("sets", "set_members", "set_times"),
+    "read_set_members": ("sets", "set_members"),
+}
+"""The `PartitionKeys` that each script takes. The channel of `schedules` also says that a set is due."""
 
 SetState = Literal["open", "running", "finished"]
 MemberOutcome = Literal["succeeded", "failed", "expired", "cancelled"]
@@ -154,10 +167,7 @@ class JobSets:
 
     async def finish(self, topic: Topic, id: str, batch: bytes) -> bool:
         """Send `batch` as the final job if all members have ended. Return whether this call has done that."""
-        keys = self._partition_keys(topic)
-        script_keys = (*self._script_keys(topic), keys.shares, keys.delayed, keys.delayed_batches, keys.unique)
-        args = id, make_lookup_key(id), batch, UNFINISHED_MS
-        return bool(await self._shares.write(topic, "finish_set", script_keys, args))
+        return bool(await self._write(topic, "finish_set", id, make_lookup_key(id), batch, UNFINISHED_MS))
 
     async def cancel(self, topic: Topic, id: str) -> bool:
         """Mark a set as cancelled, or discard an open one. Return False if it is unknown, or has ended by itself."""
@@ -198,16 +208,15 @@ class JobSets:
 
     async def _run(self, topic: Topic, operation: str, *args: Argument) -> Any:
         """Run a script that only reads, or whose change a failover may lose."""
-        return await self._storage.run(script(operation), self._script_keys(topic), args)
+        return await self._storage.run(script(operation), self._script_keys(topic, operation), args)
 
     async def _write(self, topic: Topic, operation: str, *args: Argument) -> Any:
         """Run a script, and wait for as many copies as acks=all does."""
-        return await self._shares.write(topic, operation, self._script_keys(topic), args)
+        return await self._shares.write(topic, operation, self._script_keys(topic, operation), args)
 
-    def _script_keys(self, topic: Topic) -> tuple[bytes, ...]:
-        """Return the keys that all scripts take. The channel of `schedules` also says that a set is due."""
+    def _script_keys(self, topic: Topic, operation: str) -> tuple[bytes, ...]:
         keys = self._partition_keys(topic)
-        return keys.state, *keys.job_sets, keys.schedules
+        return tuple(getattr(keys, name) for name in SCRIPT_KEYS[operation])
 
     def _partition_keys(self, topic: Topic) -> PartitionKeys:
         return build_partition_keys(self._shares.prefix, topic.name, SETS_PARTITION)
