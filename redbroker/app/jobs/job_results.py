@@ -14,7 +14,7 @@ from typing import Any, get_args, get_origin
 
 from pydantic import PydanticUserError
 
-from redbroker.app.jobs.value_codec import ValueCodec, has_form_as_lists
+from redbroker.app.jobs.values.value_codec import ValueCodec, has_form_as_lists
 from redbroker.base.callables import resolve_signature
 from redbroker.base.error_text import format_error
 from redbroker.client.serializers import JSON, make_serializer

@@ -3,7 +3,7 @@
     resize.send(7, width=100)  ─►  {"function":"resize","arguments":{"image":7,"width":100}}
 
 Arguments are stored by name, and only if the sender has passed them. So a later version of the function can have them
-in another order, and can have more with a default. If plain JSON would change an argument, see tagged_arguments.py.
+in another order, and can have more with a default. If plain JSON would change an argument, see values/.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ from pydantic.fields import FieldInfo
 from pydantic_core import core_schema, to_json
 
 from redbroker.app.jobs.job import Job
-from redbroker.app.jobs.tagged_arguments import TaggedArguments
-from redbroker.app.jobs.tagged_json import RefusedValue
-from redbroker.app.jobs.value_codec import SERIALIZER_OPTIONS, has_form_as_lists
-from redbroker.app.jobs.value_schemas import build_plain_schema, has_open_type
+from redbroker.app.jobs.values.tagged_arguments import TaggedArguments
+from redbroker.app.jobs.values.tagged_json import RefusedValue
+from redbroker.app.jobs.values.value_codec import SERIALIZER_OPTIONS, has_form_as_lists
+from redbroker.app.jobs.values.value_schemas import build_plain_schema, has_open_type
 from redbroker.base.callables import check_callable, is_decorated, resolve_signature, unwrap_layers
 from redbroker.base.differences import describe_difference
 from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, make_adapter

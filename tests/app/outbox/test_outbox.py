@@ -12,6 +12,7 @@ from sqlalchemy.orm import DeclarativeBase, Session
 from redbroker import (
     Avro,
     DeliveryError,
+    Job,
     RedBroker,
     SerializationError,
     SettingsError,
@@ -153,3 +154,19 @@ async def test_a_forgotten_await_prevents_the_commit(url: sa.URL, engine: sa.Eng
     await database.dispose()
     assert not column(engine, "SELECT id FROM orders")
     assert column(engine, "SELECT event_id FROM redbroker_outbox") == [id]
+
+
+async def test_the_outbox_sends_to_the_chosen_queue(engine: sa.Engine) -> None:
+    app = RedBroker()
+    outbox = app.outbox(engine)
+
+    @app.queue("usual").function
+    @app.queue("urgent").function(result=True)
+    async def deliver(job: Job) -> str:
+        return job.record.topic
+
+    async with app.test() as t:
+        with engine.begin() as db:
+            job_id = outbox.add(db, deliver.options(queue="urgent"))
+        await t.settle()
+        assert await app.job(job_id).result() == "urgent"

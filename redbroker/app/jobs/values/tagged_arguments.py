@@ -13,8 +13,8 @@ from typing import Any, Optional
 
 from pydantic_core import from_json, to_json
 
-from redbroker.app.jobs.tagged_json import RefusedValue
-from redbroker.app.jobs.value_codec import ValueCodec, describe_misfit
+from redbroker.app.jobs.values.tagged_json import RefusedValue
+from redbroker.app.jobs.values.value_codec import ValueCodec, describe_misfit
 
 
 class TaggedArguments:

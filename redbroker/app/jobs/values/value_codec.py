@@ -15,8 +15,8 @@ from typing import Annotated, Any
 from pydantic import GetPydanticSchema, TypeAdapter, ValidationError
 from pydantic_core import from_json, to_json
 
-from redbroker.app.jobs.tagged_json import RefusedValue, TagWriter, build_unnamed_class_error, read_tagged
-from redbroker.app.jobs.value_schemas import build_plain_schema, build_tagged_schema, has_open_type, list_classes
+from redbroker.app.jobs.values.tagged_json import RefusedValue, TagWriter, build_unnamed_class_error, read_tagged
+from redbroker.app.jobs.values.value_schemas import build_plain_schema, build_tagged_schema, has_open_type, list_classes
 from redbroker.base.differences import describe_difference, get_parts
 from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, make_adapter
 
