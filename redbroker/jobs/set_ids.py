@@ -39,7 +39,7 @@ class SetId(NamedTuple):
         return cls(queue, f"{queue}.{priority}" if priority else queue, id)
 
     def compute_job_id(self, token: str) -> str:
-        """Return the id of a job of this set. It is a hash, so that nobody can add another job to a set by its id."""
+        """Return the id of a job of this set. It is a hash, so that no client can add an existing job to a set."""
         return self.id if token == FINAL else hash_to_id(self.id, token)
 
     def build_header(self, token: str) -> tuple[str, str]:

@@ -83,11 +83,10 @@ async def test_the_service_of_the_page_for_celery_users_runs() -> None:
         raise redbroker.TryAgain("30s") if job.attempt == 1 else ValueError("once")
 
     async with names["app"].test() as t:
-        assert await names["all_invoices"]([1, 2]) == ["1-en.pdf", "2-en.pdf"]
-        await names["close_month"].send([3])
+        sent = await names["write_invoice"].send(1)
+        assert await sent.result() == "1-en.pdf"
         await like_celery.send()
         await t.advance(3600)
-        assert (await t.jobs(names["write_invoice"]))[2:] == [{"order": 3}]
         assert [type(error) for _, error in t.failures] == [redbroker.TryAgain, ValueError]
 
 

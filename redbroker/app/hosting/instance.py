@@ -31,7 +31,7 @@ from redbroker.app.hosting.service_counters import ServiceCounters
 from redbroker.app.hosting.stalls import StallWatch
 from redbroker.app.hosting.storage_outage import StorageOutage
 from redbroker.app.hosting.waiting_health import describe_waiting_runners
-from redbroker.app.jobs.lent_slots import Demand
+from redbroker.app.jobs.lending.lent_slots import Demand
 from redbroker.app.jobs.own_process import OwnProcesses
 from redbroker.app.jobs.runner import QueueRunner
 from redbroker.app.outbox.relay import Relay

@@ -10,8 +10,8 @@ from redbroker.app.calls.soft_timeout import parse_soft_timeout_s
 from redbroker.app.jobs.checked_options import parse_result_keep_ms, warn_of_timetable
 from redbroker.app.jobs.function import FunctionQueue, JobFunction
 from redbroker.app.jobs.job import Job, OnFailure
-from redbroker.app.jobs.job_keys import KeyTemplate
-from redbroker.app.jobs.limits import parse_limit
+from redbroker.app.jobs.limits.job_keys import KeyTemplate
+from redbroker.app.jobs.limits.parsing import parse_limit
 from redbroker.app.jobs.schedule_log import DEFAULT_ZONE
 from redbroker.app.jobs.signature import Signature
 from redbroker.app.jobs.worker import Target

@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from redbroker.app.calls.supervisor import Supervisor
     from redbroker.app.jobs.job_outages import JobOutages
     from redbroker.app.jobs.job_processor import JobProcessor
-    from redbroker.app.jobs.lent_slots import LentSlots
-    from redbroker.app.jobs.limiter import Limiter
+    from redbroker.app.jobs.lending.lent_slots import LentSlots
+    from redbroker.app.jobs.lending.search_pace import SearchPace
+    from redbroker.app.jobs.limits.limiter import Limiter
     from redbroker.app.jobs.options import QueueOptions
-    from redbroker.app.jobs.search_pace import SearchPace
     from redbroker.app.jobs.worker import Worker
     from redbroker.jobs.store import QueueStore
 

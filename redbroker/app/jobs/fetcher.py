@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.executor import JobExecutor
     from redbroker.app.jobs.job_outages import JobOutages
     from redbroker.app.jobs.job_processor import JobProcessor
-    from redbroker.app.jobs.limiter import Limiter
+    from redbroker.app.jobs.limits.limiter import Limiter
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.locks import JobLocks
     from redbroker.app.jobs.membership import ShareMembership

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from redbroker.app.calls.outage_rule import Call
     from redbroker.app.calls.outages import DatabaseProbe
     from redbroker.app.calls.permit import Permit
-    from redbroker.app.jobs.limiter import Limiter
+    from redbroker.app.jobs.limits.limiter import Limiter
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.retries import Retry
     from redbroker.client.clock import Clock

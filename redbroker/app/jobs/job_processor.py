@@ -318,7 +318,7 @@ class JobProcessor:
 
     async def _admit_member(self, job: LockedJob, attempt: Attempt | None, retry: Retry) -> bool:
         """Return whether a job of a set may run. If it has ended before, or its set is cancelled, finish it instead."""
-        if job.attempt > 1:  # a process may have died after storing its result, and before telling its set
+        if job.attempt > 1:  # a process may have died after storing its result, and before its report to the set
             await self.sets.report_end(job.record)
         status = await self.sets.check_start(job.record)
         if status == "unfinished":

@@ -35,8 +35,8 @@ from redbroker.app.jobs.checked_options import (
     warn_of_timetable,
 )
 from redbroker.app.jobs.declaration import FunctionDeclaration
-from redbroker.app.jobs.job_keys import build_missing_key_error
 from redbroker.app.jobs.job_results import find_result_type
+from redbroker.app.jobs.limits.job_keys import build_missing_key_error
 from redbroker.app.jobs.plain import (
     build_unsupported_error,
     check_attempts_supported,

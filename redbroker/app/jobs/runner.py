@@ -28,15 +28,15 @@ from redbroker.app.jobs.fetcher import JobFetcher
 from redbroker.app.jobs.finished_jobs import FinishedJobs
 from redbroker.app.jobs.job_outages import JobOutages
 from redbroker.app.jobs.job_processor import JobProcessor
-from redbroker.app.jobs.lent_slots import Demand, LentSlots
-from redbroker.app.jobs.limiter import Limiter
+from redbroker.app.jobs.lending.lent_slots import Demand, LentSlots
+from redbroker.app.jobs.lending.search_pace import SearchPace
+from redbroker.app.jobs.limits.limiter import Limiter
+from redbroker.app.jobs.limits.parked_jobs import RemovedLimits
 from redbroker.app.jobs.locks import JobLocks
 from redbroker.app.jobs.membership import ShareMembership
-from redbroker.app.jobs.parked_jobs import RemovedLimits
 from redbroker.app.jobs.records import BatchDecoder
 from redbroker.app.jobs.reporter import LimitReporter, Reporter
 from redbroker.app.jobs.scheduler import Scheduler
-from redbroker.app.jobs.search_pace import SearchPace
 from redbroker.app.jobs.stores import get_queue_store
 from redbroker.app.jobs.worker import ONLY
 from redbroker.base.background import cancel_and_wait

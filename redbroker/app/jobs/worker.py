@@ -16,7 +16,7 @@ from redbroker.engine.shares.limits import NO_LIMIT, WHOLE_QUEUE, Limit
 from redbroker.jobs.store import LIMITED_FUNCTIONS_MAX
 
 if TYPE_CHECKING:
-    from redbroker.app.jobs.job_keys import KeyTemplate
+    from redbroker.app.jobs.limits.job_keys import KeyTemplate
     from redbroker.app.jobs.signature import Signature
 
 

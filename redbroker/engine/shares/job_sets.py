@@ -42,6 +42,7 @@ SCRIPT_KEYS = {
     "read_set_members": ("sets", "set_members"),
 }
 """The `PartitionKeys` that each script takes. The channel of `schedules` also says that a set is due."""
+SET_NUMBERS = ("total", "succeeded", "failed", "expired", "cancelled", "is_cancelled", "opened_ms", "changed_ms")
 
 SetState = Literal["open", "running", "finished"]
 MemberOutcome = Literal["succeeded", "failed", "expired", "cancelled"]
@@ -79,7 +80,7 @@ class StoredSet(NamedTuple):
         fields: dict[str, Any] = dict(word.decode().split("=", 1) for word in row.split())
         if not fields or fields["state"] == "deleted":
             return None
-        numbers = {name: int(fields[name]) for name in cls._field_defaults if name in fields}
+        numbers = {name: int(fields[name]) for name in SET_NUMBERS if name in fields}
         return cls(id, fields["state"], fields["final"], **numbers)
 
 

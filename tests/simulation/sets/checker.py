@@ -161,7 +161,7 @@ class SetChecker:
         if not calls:
             return
         self._check_repetitions(calls)
-        # Nobody knows whether a job has begun in a process that died with its lock. So it does not expire.
+        # It is unknown whether a job has begun in a process that died with its lock. So it does not expire.
         follows_kill = any(fault.kind == "kill" and fault.began_s < calls[0].began_s for fault in self._history.faults)
         can_expire = calls[0].attempt == 1 or not follows_kill
         if can_expire and calls[0].began_s > self._compute_expiry(job).ended_s + WAY_S:

@@ -69,7 +69,7 @@ class SetKeeper:
             return "unfinished"
 
     async def report_end(self, record: ConsumerRecord) -> None:
-        """Tell the set of a job, if it has one, how the job has ended. After an error, a later check does that."""
+        """Report the end of a job to its set, if it has one. After an error, a later check does that."""
         membership = read_set_header(record)
         if membership is None:
             return

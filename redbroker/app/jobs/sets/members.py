@@ -85,7 +85,7 @@ async def _send_to_topic(store: SetStore, queue: str, topic_name: str, members: 
 
 
 async def copy_outcome(store: SetStore, queue: str, token: str) -> None:
-    """Tell a set how one of its jobs has ended, if the status of the job says that it has. Raises KafkaError.
+    """Store the outcome of a job in its set, if its status says that it has ended. Raises KafkaError.
 
     The status decides, and not the caller: that may have lost its lock, or may have run the job a second time.
     """

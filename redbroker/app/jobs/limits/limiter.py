@@ -23,10 +23,10 @@ from itertools import chain
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.calls.permit import Permit, compute_fresh_s
-from redbroker.app.jobs.key_limits import KeyLimits
+from redbroker.app.jobs.limits.key_limits import KeyLimits
+from redbroker.app.jobs.limits.parked_jobs import PROBE_S, WOKEN_AT_ONCE, ParkedJobs
 from redbroker.app.jobs.locks import RENEWALS_PER_LOCK
 from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
-from redbroker.app.jobs.parked_jobs import PROBE_S, WOKEN_AT_ONCE, ParkedJobs
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import RateLimitedLog
@@ -38,7 +38,7 @@ from redbroker.jobs.store import PERMITS_PER_CALL_MAX
 if TYPE_CHECKING:
     from collections import deque
 
-    from redbroker.app.jobs.job_keys import KeyTemplate
+    from redbroker.app.jobs.limits.job_keys import KeyTemplate
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.membership import ShareMembership
     from redbroker.app.jobs.options import QueueOptions

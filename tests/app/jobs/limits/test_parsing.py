@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from redbroker.app.jobs.limits import parse_rate
+from redbroker.app.jobs.limits.parsing import parse_rate
 
 
 @pytest.mark.parametrize(("wrong", "right"), [("0.5/s", "1/2s"), ("2.5/m", "5/2m"), ("3.0/h", "3/h")])

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from redbroker import Job, RedBroker, Retry
-from redbroker.app.jobs import lent_slots
+from redbroker.app.jobs.lending import lent_slots
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until

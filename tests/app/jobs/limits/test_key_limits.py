@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from redbroker import Job, RedBroker, Retry
-from redbroker.app.jobs import key_limits
+from redbroker.app.jobs.limits import key_limits
 from redbroker.broker.requests.queue_permissions import CALL_PERMISSIONS
 from redbroker.jobs.redis_store import RedisStore
 from redbroker.remote.brokers import Brokers

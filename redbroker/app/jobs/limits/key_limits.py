@@ -17,7 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING
 
-from redbroker.app.jobs.parked_jobs import PROBE_S, WOKEN_AT_ONCE, ParkedJobs
+from redbroker.app.jobs.limits.parked_jobs import PROBE_S, WOKEN_AT_ONCE, ParkedJobs
 from redbroker.base.errors import KafkaError
 from redbroker.engine.shares.key_names import KEY_NAME_LENGTH, build_key_name, build_key_prefix, get_key_prefix
 from redbroker.engine.shares.limits import WHOLE_QUEUE, Limit
@@ -26,7 +26,7 @@ from redbroker.jobs.store import CHECKED_KEYS_MAX, HELD_KEYS_MAX, HeldKey
 if TYPE_CHECKING:
     from collections import deque
 
-    from redbroker.app.jobs.job_keys import KeyTemplate
+    from redbroker.app.jobs.limits.job_keys import KeyTemplate
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.client.clock import Clock
     from redbroker.client.types import ConsumerRecord

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from redbroker import Job, RedBroker, Retry
-from redbroker.app.jobs.limits import parse_limit
+from redbroker.app.jobs.limits.parsing import parse_limit
 from redbroker.broker.requests.queue_permissions import CALL_PERMISSIONS
 from redbroker.jobs.redis_store import RedisStore
 from redbroker.remote.brokers import Brokers
