@@ -217,7 +217,8 @@ Cluster: rb:{meta}:…
     missing        hash     <advertised host>:<port> -> the last heartbeat of a worker that was removed for it.
                             It stays until the worker returns, is replaced, or is forgotten
     absent         hash     an address in `nodes` -> when its worker was stopped; 0 if it was new, replaced or
-                            forgotten; "<ms> <address>" of the missing one that it has replaced. lua/lib/replaces.lua
+                            forgotten; "<ms> <address>" of the missing one that it has replaced.
+                            See lua/lib/worker_history.lua
     tier           hash     url      the bucket of tiered topics
                             tokens   "<ms> <token> …": time of the last change, and the newest tokens of the owner of
                                      the bucket (engine/tier/owner.py), the newest one first

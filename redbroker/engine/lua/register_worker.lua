@@ -14,7 +14,7 @@
 -- KEYS     workers nodes beats versions changes missing absent
 -- ARGV     host port:int rack instance nodes_max:int listeners settings features
 -- RETURNS  node_id replaced
--- USES     clock worker_history allow_when_full replaces
+-- USES     clock worker_history allow_when_full
 
 allow_when_full(workers)
 

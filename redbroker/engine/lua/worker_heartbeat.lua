@@ -12,7 +12,7 @@
 -- KEYS     workers beats versions changes missing absent
 -- ARGV     node_id instance timeout_ms:int known_version address nodes_max:int
 -- RETURNS  status version workers changed
--- USES     clock worker_history allow_when_full replaces
+-- USES     clock worker_history allow_when_full
 
 local function format_address(worker)
   return string.format('%s:%.0f', worker.host, worker.port)

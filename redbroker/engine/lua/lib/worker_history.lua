@@ -1,4 +1,4 @@
--- worker_history: writes and reads the history of the list of workers.
+-- worker_history: writes and reads the history of the list of workers, and says which worker replaces which.
 --
 -- The history is ";VERSION ID ID;VERSION ID;VERSION": between two versions, the node ids that have changed. Only its
 -- end is kept. Older workers change the version without it; then it begins again.
@@ -37,4 +37,16 @@ local function list_workers(workers, versions, known_version)
     entries[#entries + 1] = redis.call('HGET', workers, id) or nil
   end
   return version, entries, changed_ids
+end
+
+-- Returns whether a worker that starts replaces a missing one, whose last heartbeat was at `seen_ms`.
+--
+-- `absent_ms` is since when the address of the starting worker had no worker. It is not a number if that worker only
+-- returns to its own address, or has replaced another one already.
+--
+-- If its address was stopped less than ten minutes before `seen_ms`, or later, the worker replaces no other one: it
+-- only restarts, as in a rolling update.
+local function is_replacement(absent_ms, seen_ms)
+  absent_ms = absent_ms and tonumber(absent_ms)
+  return absent_ms and absent_ms + 600000 < seen_ms
 end
