@@ -81,11 +81,10 @@ def encode_value(value: Any, result_type: Any) -> tuple[bytes, bytes]:
         plain = get_result_serializer(value.__class__ if result_type is Any else result_type).encode(value)
     except Exception:  # the codec says what is wrong
         plain = None
-    if plain is None or has_form_as_lists(value, plain):
-        tagged = get_result_codec(result_type).encode_tagged(value, "result", plain)
-        if tagged is not None:
-            return TAGGED_PREFIX, tagged
-    assert plain is not None
+    if plain is None:
+        return TAGGED_PREFIX, get_result_codec(result_type).encode_tagged(value, "result")
+    if has_form_as_lists(value, plain):  # other results need no codec
+        plain = get_result_codec(result_type).flatten_forms(value, plain)
     return VALUE_PREFIX, plain
 
 

@@ -40,10 +40,10 @@ class TaggedArguments:
             if codec is None:
                 raise RefusedValue(f"{name} has a type that cannot be stored. Fix: leave it to the partial.")
             plain = codec.encode_plain(value)
-            if tagged := codec.encode_tagged(value, name, plain):
-                stored["tagged"][name] = from_json(tagged)
-            elif plain:
-                stored["plain"][name] = from_json(plain)
+            if plain is None:
+                stored["tagged"][name] = from_json(codec.encode_tagged(value, name))
+            else:
+                stored["plain"][name] = from_json(codec.flatten_forms(value, plain))
         return [stored] if stored["tagged"] else stored["plain"]
 
     def decode(self, stored: Any) -> dict[str, Any]:

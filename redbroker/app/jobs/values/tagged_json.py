@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Mapping, MappingView
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
-from pathlib import Path
+from pathlib import Path, PurePosixPath, PureWindowsPath
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -57,6 +57,8 @@ SCALARS = {  # a subclass comes before its base
         lambda encoded: base64.b64decode(encoded, validate=True),
     ),
     "$path": Scalar(Path, str, Path),
+    "$posix_path": Scalar(PurePosixPath, str, PurePosixPath),
+    "$windows_path": Scalar(PureWindowsPath, str, PureWindowsPath),
     "$ip_interface": Scalar(ipaddress.IPv4Interface | ipaddress.IPv6Interface, str, ipaddress.ip_interface),
     "$ip_address": Scalar(ipaddress.IPv4Address | ipaddress.IPv6Address, str, ipaddress.ip_address),
     "$ip_network": Scalar(ipaddress.IPv4Network | ipaddress.IPv6Network, str, ipaddress.ip_network),
@@ -124,9 +126,9 @@ class TagWriter:
     def _write_mapping(self, value: Mapping[Any, Any], path: tuple[Any, ...]) -> Any:
         """Write a mapping as an object if that can have its keys and does not look like a tag, and else as pairs."""
         pairs = []
-        for key in value:
+        for key in dict.fromkeys(value):  # a form can list a key twice
             item_path = (*path, key)
-            pairs.append([self.write(key, item_path), self.write(value[key], item_path)])
+            pairs.append([self.write(key, item_path), self.write(get_field(value, key), item_path)])
         by_name = {key: item for key, item in pairs if isinstance(key, str)}
         if len(by_name) == len(pairs) and not is_tagged(by_name):
             return by_name
@@ -179,6 +181,15 @@ def read_tagged(data: Any, factories: Mapping[str, Callable[[Any], Any]]) -> Any
 def is_tagged(data: dict[str, Any]) -> bool:
     """Return whether an object of JSON is a tag with its content."""
     return len(data) == 1 and next(iter(data)).startswith("$")
+
+
+def get_field(mapping: Mapping[Any, Any], key: Any) -> Any:
+    """Return the value of a key. If the mapping is a form that has several values for it, or none, return a list."""
+    for method in "getlist", "getall", "get_list":  # of Django, Flask and Starlette; of aiohttp; of httpx
+        if hasattr(type(mapping), method):
+            values = list(getattr(mapping, method)(key))
+            return values[0] if len(values) == 1 else values
+    return mapping[key]
 
 
 def write_string(value: Any, path: tuple[Any, ...]) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import functools
 import gc
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from enum import Enum
 from typing import Annotated, Any
 
@@ -25,10 +25,6 @@ SERIALIZER_OPTIONS = ((True, False), (True, True), (False, True))
 JSON_SCALARS = frozenset({str, int, float, bool, type(None)})
 JSON_TYPES = JSON_SCALARS | {dict, list}
 MISFIT_ADVICE = "Fix: convert the value to the annotated type, or annotate the type that it has."
-
-
-class MisfitValue(RefusedValue):
-    """The annotation rejects a value."""
 
 
 class ValueCodec:
@@ -63,22 +59,23 @@ class ValueCodec:
         """Return the value of plain JSON. Raises ValueError if it does not fit the annotation."""
         return self._plain.validator.validate_json(data, **BY_ALIAS_OR_NAME)
 
-    def encode_tagged(self, value: Any, name: str, plain: bytes | None) -> bytes | None:
-        """Return a value as tagged JSON, or None if `plain`, its plain JSON, is to be stored. Raises RefusedValue."""
-        if plain is not None and not (self._has_open_type and has_form_as_lists(value, plain)):
-            return None
+    def flatten_forms(self, value: Any, plain: bytes) -> bytes:
+        """Return `plain`, the plain JSON of a value, without the lists around the single values of its forms.
+
+        It stays plain JSON, because RedBroker 0.9 accepts such values, and must be able to read them.
+        """
+        if not (self._has_open_type and has_form_as_lists(value, plain)):
+            return plain
         try:
-            data = self._write_verified(value, name)
-        except MisfitValue:
-            if plain is None:
-                raise
-            return None  # the annotation asks for the lists of a form, as `dict[str, list]` does
+            flattened = self.decode_tagged(self._write_verified(value, "value"))
+        except RefusedValue:  # the annotation asks for the lists, as `dict[str, list]` does
+            return plain
+        return self.encode_plain(flattened) or plain
+
+    def encode_tagged(self, value: Any, name: str) -> bytes:
+        """Return a value as tagged JSON. Raises RefusedValue."""
+        data = self._write_verified(value, name)
         for part in iter_objects(value):
-            if has_repeated_key(part):
-                raise RefusedValue(
-                    f"{name} has a {type(part).__name__} with several values for one key. Fix: use dict(form.items())"
-                    " for one value of each key, or {key: form.getlist(key) for key in form} for all."
-                )
             if not self._is_annotated and isinstance(part, tuple) and hasattr(part, "_fields"):
                 raise build_unnamed_class_error(part, (f"a value in {name}",))
         return data
@@ -100,7 +97,7 @@ class ValueCodec:
             data = to_json(written)
             restored = self.decode_tagged(data)
         except ValueError as error:
-            raise MisfitValue(f"{describe_misfit(name, error)}. {MISFIT_ADVICE}") from None
+            raise RefusedValue(f"{describe_misfit(name, error)}. {MISFIT_ADVICE}") from None
         difference = describe_difference(value, restored, name)
         if difference is not None and not self._is_written_as(restored, written):
             raise RefusedValue(f"{difference}. {MISFIT_ADVICE}")
@@ -152,15 +149,6 @@ def has_only_json_types(value: Any) -> bool:
             return False
         level = gc.get_referents(*level)  # the items of all dicts and lists
     return True
-
-
-def has_repeated_key(value: Any) -> bool:
-    """Return whether this is a form, or a similar mapping, that has several values for one key."""
-    if not isinstance(value, Mapping):
-        return False
-    if get_values := getattr(type(value), "getlist", None):
-        return any(len(get_values(value, key)) > 1 for key in value)
-    return len(set(value)) < len(value)
 
 
 def iter_objects(value: Any) -> Iterator[Any]:

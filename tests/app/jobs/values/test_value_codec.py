@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from ipaddress import ip_address, ip_interface, ip_network
-from pathlib import Path
+from pathlib import Path, PurePosixPath
 from types import MappingProxyType
 from typing import Any, Generic, Literal, TypeVar
 from uuid import UUID
@@ -119,6 +119,7 @@ def test_what_fits_arrives_equal_and_nothing_arrives_changed(annotated: tuple[An
         (Any, [ROW, {"$uuid": "no tag"}, {1: {2}}, deque([1]), float("inf")]),
         (list, [ip_address("::1"), ip_interface("10.0.0.1/8"), ip_network("10.0.0.0/8")]),
         (bytes, b"\x89PNG"),
+        (list, [Path("a"), PurePosixPath("a/b")]),
         (Decimal, Decimal("Infinity")),
         (str | Size, Size.SMALL),
         (str | Path, Path("a")),
@@ -151,6 +152,8 @@ def test_a_value_keeps_its_types(carry: Any, annotation: Any, value: Any) -> Non
         (dict, defaultdict(list, ROW), ROW),
         (Mapping[str, Any], MappingProxyType(ROW), ROW),
         (dict, QueryParams("a=1"), {"a": "1"}),
+        (dict, QueryParams("a=1&a=2&b=3"), {"a": ["1", "2"], "b": "3"}),
+        (list, [ID, REPEATED], [ID, {"tag": ["a", "b"]}]),
         (bytes, memoryview(b"\xff"), b"\xff"),
         (int, np.int64(7), 7),
         (Sequence[int], range(2), [0, 1]),
@@ -178,9 +181,6 @@ def test_a_value_arrives_in_its_documented_form(carry: Any, annotation: Any, val
         ("SecretStr('hunter2')", "value.get_secret_value()"),
         ("ValueError('hunter2')", "str(value)"),
         ("'hunter2' + chr(0xD800)", 'value.encode(errors="replace").decode()'),
-        ("REPEATED", "dict(form.items())"),
-        ("REPEATED", "{key: form.getlist(key) for key in form}"),
-        ("QueryParams('a=1&a=2')", "{key: form.getlist(key) for key in form}"),
     ],
 )
 def test_the_code_in_a_refusal_works(carry: Any, source: str, advice: str) -> None:
@@ -190,7 +190,7 @@ def test_the_code_in_a_refusal_works(carry: Any, source: str, advice: str) -> No
     assert advice in str(refusal.value)
     assert "hunter2" not in str(refusal.value)
     value = eval(source, names)
-    corrected = {"part": eval(advice, {"value": value, "form": value})}
+    corrected = {"part": eval(advice, {"value": value})}
     assert carry(dict[str, Any], corrected) == corrected
 
 
@@ -229,6 +229,17 @@ def test_other_refusals(carry: Any) -> None:
     with pytest.raises((TypeError, JobError), match=r"Fix: .*annotate.*dict"):
         carry(ReturnDict, ReturnDict(ROW, serializer=None))
     assert carry(dict, ReturnDict(ROW, serializer=None)) == ROW
+
+
+@pytest.mark.parametrize("annotation", [Any, dict, dict[str, Any], dict[str, list[str]]])
+@pytest.mark.parametrize("tags", [["a"], ["a", "b"]])
+def test_a_form_is_stored_as_json_that_earlier_versions_read(annotation: Any, tags: list[str]) -> None:
+    form = MultiValueDict({"name": ["ann"], "tag": tags})
+    expected = {"name": "ann", "tag": "a" if tags == ["a"] else tags}
+    if annotation == dict[str, list[str]]:
+        expected = dict(form.lists())
+    assert json.loads(make_signature(annotation).encode((form,), {}))["arguments"] == {"value": expected}
+    assert json.loads(encode_result([form], list[annotation]).removeprefix(b"=")) == [expected]
 
 
 def test_the_stored_form_is_one_that_earlier_versions_reject() -> None:
