@@ -82,6 +82,8 @@ class ProgressRow(TypedDict):
     is_dead_letter_topic_missing: bool
     records: list[ShareRecordRow]
     """The requested records, if it is a share group."""
+    now_ms: NotRequired[int]
+    """When `records` were loaded. Workers up to 0.9 do not send it."""
     ledgers: NotRequired[list[LedgerRow]]
     """The events that a consumer group has skipped in the topic. Workers up to 0.9 do not send it."""
     internal_topics: NotRequired[list[str]]
@@ -266,6 +268,7 @@ async def _load_share_row(
         "dead_letter_topic": dead_letter_topic,
         "is_dead_letter_topic_missing": bool(dead_letter_topic and engine.topics.get(dead_letter_topic) is None),
         "records": record_rows,
+        "now_ms": now_ms,
     }
 
 

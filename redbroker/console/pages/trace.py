@@ -52,6 +52,7 @@ VERDICT_WORDS: dict[State, str] = {
     "running": "Running in",
     "delayed": "Delayed in",
     "resent": "Resent to",
+    "expired": "Expired in",
     "dismissed": "Dismissed in",
     "cancelled": "Cancelled in",
 }

@@ -227,6 +227,7 @@ class _Round:
         progress.commits = {(topic, partition): offset for topic, partition, offset in row["commits"]}
         records = {(record["partition"], record["offset"]): record for record in row["records"]}
         progress.share_records = {**progress.share_records, **records}
+        progress.now_ms = row.get("now_ms", progress.now_ms)
         progress.skipped_ends = dict(row["skipped_ends"])
         progress.ledgers = {stored["partition"]: parse_ledger(stored["ledger"]) for stored in row.get("ledgers", ())}
         progress.takes_reruns = row["takes_reruns"]

@@ -22,6 +22,7 @@ State = Literal[
     "resent",
     "dismissed",
     "cancelled",
+    "expired",
     "unknown",
 ]
 """What became of a record in one group.
@@ -37,6 +38,7 @@ State = Literal[
     resent     its dead letter was resent, and this outcome cannot follow the copy. `Outcome.detail` says where to look
     dismissed  its dead letter was dismissed
     cancelled  it is a job that was cancelled
+    expired    it is a job that was dropped, because it did not start in time
     unknown    it may have succeeded or failed. `Outcome.detail` says why that is not known
 """
 

@@ -8,6 +8,7 @@ A stream application is done only if nothing that the record has caused can wait
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
@@ -16,7 +17,7 @@ from redbroker.app.jobs.job_results import encode_error, has_succeeded
 from redbroker.app.retries import BEHIND_HEADER
 from redbroker.base.resent_header import read_original_position
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS, ROW_STAYS_IN_TOTAL
-from redbroker.jobs.expiry import EXPIRED_ERROR
+from redbroker.jobs.expiry import EXPIRED_ERROR, read_expiry_ms
 from redbroker.operations.trace.lines import Outcome
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ if TYPE_CHECKING:
     from redbroker.operations.trace.lines import RecordPosition, Repair
 
 NO_DEAD_LETTERS = "It has ended, but may have failed: the group keeps no dead letters."
+MAYBE_EXPIRED = "It has either run or expired. Only a stored result (result=) shows which."
 NO_PROGRESS = "It has a retry, but the group is deleted or renamed, or you may not read the topic of the original."
 UNFINISHED_RENAME = "Its retry still waits under the old name of this group. Fix: repeat `redbroker group rename`."
 NO_GROUP = "The group no longer exists."
@@ -68,6 +70,8 @@ class GroupProgress:
     """By topic and partition."""
     share_records: Mapping[tuple[int, int], ShareRecordRow] = field(default_factory=dict)
     """By partition and offset."""
+    now_ms: float = math.inf
+    """The time of `share_records`, if it is known."""
     skipped_ends: Mapping[int, int] = field(default_factory=dict)
     """By partition, the offset at which it began because of a rename that has ended."""
     ledgers: Mapping[int, Ledger] = field(default_factory=dict)
@@ -319,10 +323,14 @@ def _describe_finished(progress: GroupProgress, deliveries: Sequence[Copy]) -> O
     if row["state"] == "cancelled":
         return Outcome(progress.group, "cancelled")
     if row["error"] == EXPIRED_ERROR:
-        return Outcome(progress.group, "cancelled", detail=EXPIRED_ERROR)
+        return Outcome(progress.group, "expired")
     # A job whose return value cannot be stored has an error as its result, although it has succeeded.
     if row["state"] == "failed" and not has_succeeded(encode_error(row["error"])):
         return Outcome(progress.group, "dead", row["attempts"], row["error"])
     if row["state"] == "finished" and not progress.keeps_dead_letters:
         return Outcome(progress.group, "unknown", detail=NO_DEAD_LETTERS)
+    record = deliveries[-1].record
+    is_past_expiry = progress.kind == "queue" and read_expiry_ms(record.headers, record.timestamp) < progress.now_ms
+    if row["state"] == "finished" and is_past_expiry:
+        return Outcome(progress.group, "unknown", detail=MAYBE_EXPIRED)
     return Outcome(progress.group, "done")

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 VALUE_CHARS_MAX = 1_000
 BOOKKEEPING_HEADER = re.compile(
-    r"redbroker-.*|rb-(change|corrected-from|foreign-key|now|origin|resent-from|row|subscribed)"
+    r"redbroker-.*|rb-(change|corrected-from|expires|foreign-key|now|origin|resent-from|row|sent|subscribed)"
     r"|__(dlq|connect|streams)\.errors\..*|__(key|value)_schema_id"
 )
 """Headers with attempts, offsets and schema ids, whose numbers would be mistaken for the number of an order."""

@@ -160,3 +160,18 @@ async def test_a_dead_letter_behind_a_waiting_record_says_that_it_may_be_handled
             await asyncio.sleep(10)
         assert successes == ["slow", "behind"]
         assert await examine() == (MAYBE_HANDLED_AGAIN, 1, 0)
+
+
+async def test_a_job_that_has_expired_is_neither_done_nor_cancelled(valkey: Server) -> None:
+    sender = RedBroker(valkey.url)
+    mails = sender.queue("mails", value=str, partitions=1)
+    async with sender.sending():
+        await mails.send("late", key="7", expires="1s", result=True)
+        await mails.send("late", key="7", expires="1s")
+        await mails.send("in time", key="7", expires="30s", result=True)
+        await mails.send("in time", key="7", expires="1h")
+        await asyncio.sleep(3)
+        async with build_mailer(valkey.url):
+            await asyncio.sleep(40)
+        timeline = await trace(OverRedis(sender.connection.engine), "7")
+    assert [states["mails"] for states in list_states(timeline)] == ["expired", "unknown", "done", "done"]

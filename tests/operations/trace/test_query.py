@@ -139,3 +139,7 @@ def test_the_partitions_of_a_key_are_those_of_three_partitioners() -> None:
     # The hashes of "foobar" from the tests of Kafka's murmur2, and the check values of CRC-32 and FNV-1a.
     hashes = [-790332482 & 0x7FFFFFFF, 0x9EF61F95, abs(0xBF9CF968 - (1 << 32))]
     assert list_key_partitions([b"foobar"], 1_000) == {number % 1_000 for number in hashes}
+
+
+def test_the_times_of_a_job_are_not_mistaken_for_an_id() -> None:
+    assert locate("60000", rb_expires=b"+60000", rb_sent=b"60000") is None
