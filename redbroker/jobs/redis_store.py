@@ -24,10 +24,10 @@ from redbroker.jobs.changes import STORE_TIMEOUT_S, QueueChanges
 from redbroker.jobs.expiry import can_expire
 from redbroker.jobs.option_rules import check_skip_if_busy
 from redbroker.jobs.origin import Origin, encode_no_result
-from redbroker.jobs.records import NO_OFFSET, list_priority_topics, parse_function_name, wants_result
+from redbroker.jobs.records import NO_OFFSET, UNIQUE_PARTITION, list_priority_topics, parse_function_name, wants_result
 from redbroker.jobs.redis_sets import RedisSets
 from redbroker.jobs.repeated import call_with_retries
-from redbroker.jobs.scheduled_jobs import mark_skip_if_busy, send_scheduled_job
+from redbroker.jobs.scheduled_jobs import mark_skip_if_busy, send_scheduled_job, skips_if_busy
 from redbroker.jobs.store import KEEP_LOCK, split_waiting_jobs
 from redbroker.jobs.timetable import clean_timetable, find_last_time_ms, find_next_time_ms, split_timetable
 from redbroker.wire.record_set import count_headers
@@ -361,11 +361,19 @@ class RedisStore(RedisSets):
             scheduled_ms = schedule.next_ms
             if can_expire(schedule.batch):  # one job stands for all missed times, so it expires with the last of them
                 scheduled_ms = find_last_time_ms(*split_timetable(schedule.text), scheduled_ms, now_ms)
+                if skips_if_busy(schedule.batch):
+                    await self._cancel_expired_job(topic, name)
             firing = await send_scheduled_job(
                 self._schedules, topic, name, schedule, queue=self._queue, due_ms=scheduled_ms, next_ms=due_ms
             )
             if firing == "busy":
                 log.info("%s: the schedule %r skips a job, because its last one is unfinished.", topic.name, name)
+
+    async def _cancel_expired_job(self, topic: Topic, schedule_name: str) -> None:
+        """Cancel the last job of a schedule if it has expired. It will not run, so the next one must not be skipped."""
+        job_id = await self._delayed.find_id_by_unique_key(topic, UNIQUE_PARTITION, schedule_name)
+        if job_id:
+            await self._changes.cancel_if_expired(RecordLocation(topic, UNIQUE_PARTITION, job_id, unique=schedule_name))
 
     def watch_schedules(self, topic: Topic) -> Wait:
         """Return a function that waits until the schedules of a topic have changed since now, or for a minute."""

@@ -25,6 +25,12 @@ def mark_skip_if_busy(batch: bytes) -> bytes:
     return build_batch([job._replace(headers=[*job.headers, SKIP_IF_BUSY])])
 
 
+def skips_if_busy(batch: bytes) -> bool:
+    """Return whether this is the stored batch of a schedule with `skip_if_busy`."""
+    [job] = iter_records(batch)
+    return SKIP_IF_BUSY in job.headers
+
+
 async def send_scheduled_job(
     schedules: Schedules, topic: Topic, name: str, schedule: Schedule, *, queue: str, due_ms: int, next_ms: int
 ) -> Firing:

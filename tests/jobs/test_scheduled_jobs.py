@@ -65,6 +65,27 @@ async def test_an_operator_gets_no_second_job_while_one_runs(valkey: Server) -> 
     assert headers == [[]]
 
 
+@pytest.mark.virtual_time
+async def test_a_job_that_has_expired_does_not_keep_its_schedule_busy(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("mail", concurrency=1)
+    runs = []
+
+    @queue.function(every="1m", expires="30s", skip_if_busy=True)
+    async def fetch() -> None:
+        runs.append("fetch")
+
+    @queue.function
+    async def block() -> None:
+        await asyncio.sleep(130)  # the first job expires behind this one, and the second is still in time
+
+    async with app:
+        await until(lambda: runs, 70)
+        await block.send()
+        await asyncio.sleep(150)
+    assert len(runs) == 2
+
+
 async def test_wrong_options_are_refused() -> None:
     app = RedBroker()
     queue = app.queue("mail")
