@@ -101,6 +101,7 @@ class UnchangedWorker(Generic[V, C]):
         drain_s: Duration = ...,
         own_process: bool = False,
         on_failure: Callable[[C, Any, Exception], object] | None = None,
+        soft_timeout_s: Duration | None = None,
     ) -> Decorator[V, C]: ...
     def __call__(self, *function: Any, **arguments: Any) -> Any: ...
 
