@@ -79,6 +79,11 @@ class Hooks:
         self.job: list[Hook] = []
         self.handler: list[Hook] = []
 
+    @property
+    def has_async(self) -> bool:
+        """Whether any hook is async."""
+        return any(hook.is_async for hook in (*self.process, *self.job, *self.handler))
+
     @contextlib.asynccontextmanager
     async def around_process(self) -> AsyncIterator[None]:
         """Run the `around_process` hooks around the block. Synchronous ones share a thread, so they may block.

@@ -100,6 +100,7 @@ class Instance:
         self.failures = failures
         self._is_shared = is_shared
         self._only_queues = only_queues
+        self.owns_event_loop = False  # true in `app.run()`
         self._processes = OwnProcesses(declared.hooks, declared.sender)
         self._stack: contextlib.AsyncExitStack | None = None
         self.supervisor = Supervisor()
@@ -257,7 +258,8 @@ class Instance:
             if queue.schedules:
                 self._supervise(queue.keep_schedules(), f"{queue.options.failure_message} until the app restarts")
         if not self.under_test:
-            if uses_django():
+            # Other async code shares Django's connections, and may have a cursor or a lock in them at any time.
+            if uses_django() and self.owns_event_loop and not declared.hooks.has_async:
                 self._supervise(SHARED_CONNECTIONS.keep_closing_old(), "Django's connections are not closed")
             for clean_inbox in declared.inbox_cleaners:
                 self._supervise(clean_inbox(), "The inbox deletes no rows until the app restarts")

@@ -35,6 +35,7 @@ def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
     set_up_django(declared)
     enable_own_loggers()
     instance = host.new_instance(declared.check_queue_names(queues))
+    instance.owns_event_loop = True
     if not declared.has_work:
         level = logging.INFO if declared.hooks.process else logging.WARNING  # a hook may do the work itself
         log.log(level, NOTHING_TO_RUN)

@@ -96,7 +96,8 @@ asyncio.run(main())
 
 
 CLOSING = """
-import asyncio, sys
+import asyncio, os, signal, sys
+from concurrent.futures import ThreadPoolExecutor
 import django
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -122,22 +123,68 @@ async def query(alias: str, wait_s: float):
     cursor = await sync_to_async(open_cursor)(alias)
     await asyncio.sleep(wait_s)
     await sync_to_async(cursor.fetchall)()
+"""
 
-async def main():
-    async with app:
+ONLY_JOBS = """
+async def check():
+    try:
+        await until(lambda: app.health()["queues"])
         for sent in [await query.send("default", 0.2), await query.send("kept", 0)]:
             await sent.result()
             assert (await sent.status()).attempt == 1
         await until(lambda: used["default"].connection is None)
         assert used["kept"].connection is not None
-    assert used["kept"].connection is None
+    finally:
+        os.kill(os.getpid(), signal.SIGTERM)
+
+checked = ThreadPoolExecutor().submit(asyncio.run, check())
+app.run(http="")
+checked.result()
+assert used["kept"].connection is None
+"""
+
+CURSOR_OF_PROGRAM = """
+async def main():
+    async with app:
+        cursor = await sync_to_async(open_cursor)("default")
+        await (await query.send("default", 0)).result()
+        await asyncio.sleep(0.2)
+        await sync_to_async(cursor.fetchall)()
 
 asyncio.run(main())
 """
 
+CURSOR_OF_HOOK = """
+rows = []
+
+@app.around_job
+async def read_around(job):
+    cursor = await sync_to_async(open_cursor)("default")
+    yield
+    await asyncio.sleep(0.2)
+    os.kill(os.getpid(), signal.SIGTERM)
+    rows.extend(await sync_to_async(cursor.fetchall)())
+
+async def send():
+    async with app.sending():
+        await query.send("default", 0)
+
+asyncio.run(send())
+app.run(http="")
+assert rows
+"""
+
 
 def test_connections_of_async_jobs_are_closed_when_none_runs(tmp_path: Path, valkey_url: str) -> None:
-    run_program(CLOSING, str(tmp_path / "db"), valkey_url, python=WARM)
+    run_program(CLOSING + ONLY_JOBS, str(tmp_path / "db"), valkey_url, python=WARM)
+
+
+def test_a_cursor_of_the_program_around_the_app_stays_open(tmp_path: Path, valkey_url: str) -> None:
+    run_program(CLOSING + CURSOR_OF_PROGRAM, str(tmp_path / "db"), valkey_url, python=WARM)
+
+
+def test_a_cursor_of_an_async_hook_stays_open(tmp_path: Path, valkey_url: str) -> None:
+    run_program(CLOSING + CURSOR_OF_HOOK, str(tmp_path / "db"), valkey_url, python=WARM)
 
 
 def test_no_job_gets_a_connection_that_the_database_has_closed(tmp_path: Path) -> None:
