@@ -9,6 +9,7 @@ from pydantic_core import from_json
 
 from redbroker.app.jobs.job_results import JobError
 from redbroker.app.jobs.sent_job import decode_function_result
+from redbroker.app.jobs.values.tagged_arguments import read_untyped_arguments
 from redbroker.wire.records import iter_records
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ class JobSetMember:
     result     what the function has returned
     error      why the job has failed, or why its result could not be stored
 
-    Arguments and result have the annotated types if this process has the function, and else those of JSON.
+    Arguments and result have the annotated types only if this process has the function.
     """
 
     id: str
@@ -93,7 +94,7 @@ def describe_member(sender: Sender, set_id: SetId, stored: SetMember) -> JobSetM
         id=set_id.compute_job_id(stored.token),
         queue=stored.queue,
         function=function,
-        arguments=typed_arguments or call.get("arguments", {}),
+        arguments=typed_arguments or read_untyped_arguments(call.get("arguments", {})),
         state=stored.outcome or "unfinished",
         result=result,
         error=error,

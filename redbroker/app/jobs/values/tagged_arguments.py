@@ -68,6 +68,13 @@ class TaggedArguments:
         return arguments
 
 
+def read_untyped_arguments(stored: Any) -> dict[str, Any]:
+    """Return the stored `arguments` of a job by name, for a process that lacks its function. Raises ValueError."""
+    if isinstance(stored, dict):
+        return stored
+    return TaggedArguments([Parameter("arguments", Parameter.VAR_KEYWORD)]).decode(stored)
+
+
 def build_codec(parameter: Parameter) -> ValueCodec:
     """Return the codec for the values of a parameter. An annotation that is still a string counts as none."""
     is_annotated = parameter.annotation is not Parameter.empty and not isinstance(parameter.annotation, str)
