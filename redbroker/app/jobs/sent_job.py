@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple
 
 from typing_extensions import TypeVar
 
-from redbroker.app.calls.result_waits import report_result_wait
+from redbroker.app.calls.result_waits import ON_RESULT_WAIT, report_result_wait
 from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.duplicates import parse_first_id
 from redbroker.app.jobs.job_results import JobError, decode_result, has_succeeded
@@ -47,6 +47,8 @@ REQUEST_TIMEOUT_S = 5.0
 """Time limit of `status` and `cancel` while Redis is unreachable: a web request waits."""
 FUNCTION_CHECK_S = 0.5
 """Time limit of the read that finds the function of a duplicate's earlier job. The result is there, and waits."""
+END_CHECK_S = 0.5
+"""Time limit of the read that finds out whether a calling job has to wait for a result at all."""
 NO_SUCH_JOB = (
     "There is no job with this id: it was sent without result=True, or its result has expired. For a duplicate, this"
     " applies to the earlier job with the same unique key."
@@ -124,7 +126,17 @@ class SentJob(Generic[R]):
       runs cannot be stopped.
     """
 
-    __slots__ = ("_awaited", "_call", "_function", "_is_function_checked", "_queue", "_sender", "id", "is_new")
+    __slots__ = (
+        "_awaited",
+        "_call",
+        "_function",
+        "_is_function_checked",
+        "_member_queues",
+        "_queue",
+        "_sender",
+        "id",
+        "is_new",
+    )
 
     def __init__(
         self,
@@ -144,6 +156,7 @@ class SentJob(Generic[R]):
         self._function = function
         self._is_function_checked = is_new or not function  # only a duplicate can lead to another function
         self._awaited = awaited
+        self._member_queues: tuple[str, ...] = ()  # for the final job of a set
 
     async def result(self, timeout_s: Duration = 30.0) -> R:
         """Wait until the job has ended, and return what its function has returned.
@@ -288,8 +301,20 @@ class SentJob(Generic[R]):
 
     async def _wait_for_own_result(self, timeout_s: float) -> bytes | None:
         """Return the result that is stored under this id, or None after `timeout_s`. A calling job lends its slot."""
+        lends_slot = ON_RESULT_WAIT.get() is not None and not await self._has_ended()
         wait = self._store.wait_for_result(self.id, timeout_s, self._find_final_error)
-        return await report_result_wait(self._queue, self.id, wait)
+        if lends_slot:
+            for queue in dict.fromkeys((self._queue, *self._member_queues)):
+                wait = report_result_wait(queue, self.id, wait)
+        return await wait
+
+    async def _has_ended(self) -> bool:
+        """Return whether the job is known to have ended. After an error, it is not."""
+        with contextlib.suppress(KafkaError, TimeoutError):
+            async with timeout(END_CHECK_S):
+                state = await self._store.read(self.id)
+            return state is not None and state.has_ended
+        return False
 
     async def _load_and_check_function(self) -> None:
         """Read the state of a duplicate's earlier job for `_check_function`. A failure must not cost the result."""

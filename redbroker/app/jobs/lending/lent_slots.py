@@ -6,8 +6,10 @@ would all start, each with a thread or a child, and then reach their time limits
     lock jobs, new ones first ──► may be awaited ──► runs in a lent slot
                               └─► any other ───────► is returned at once, and loses no attempt
 
-A queue lends only while a job of this process waits for one of its jobs. Otherwise it keeps its order and its
-`concurrency`. A lender continues as soon as its wait ends, because the job in its slot may need a lock that it holds.
+A queue lends only while its jobs wait for that very queue, directly or through other queues of this process that are
+full of waiting jobs. Otherwise it keeps its order and its `concurrency`, which a program may use as a lock.
+
+A lender continues as soon as its wait ends, because the job in its slot may need a lock that it holds.
 It keeps its permit, because `max_running` may protect what it has begun.
 """
 
@@ -24,6 +26,7 @@ from typing import TYPE_CHECKING, TypeVar
 from redbroker.base.folded_log import Reminders
 from redbroker.base.progress import DueStep
 from redbroker.jobs.records import read_job_id, wants_result
+from redbroker.jobs.set_ids import read_set_header
 
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Counts
@@ -49,6 +52,7 @@ class Demand:
 
     ids: Counter[str] = field(default_factory=Counter)
     on_new_wait: Callable[[], None] = lambda: None
+    list_blocking_queues: Callable[[], Collection[str]] = tuple
 
 
 class LentSlots:
@@ -73,6 +77,8 @@ class LentSlots:
         self._demands = demands
         self._demand = demands[queue.name]
         self._demand.on_new_wait = on_new_wait
+        self._demand.list_blocking_queues = self._list_blocking_queues
+        self._awaited_queues = Counter[str]()
         self._running = running
         self._counts = counts
         self._find_function = find_function
@@ -104,21 +110,42 @@ class LentSlots:
     def count_free(self) -> int:
         """Return how many jobs can start in lent slots. That is 0 while an ordinary slot is free."""
         begun_count = len(self._running)
-        if not self._demand.ids or begun_count < self._concurrency:
+        if not self._demand.ids or begun_count < self._concurrency or not self._waits_for_itself():
             return 0
         slot_count = min(self._concurrency + len(self._lenders), self._begun_max)
         return max(0, slot_count - begun_count)
+
+    def _waits_for_itself(self) -> bool:
+        """Return whether the waits of this queue's jobs lead back to it."""
+        reached_queues = list(self._awaited_queues)
+        for queue in reached_queues:  # the list grows
+            if queue == self._queue.name:
+                return True
+            blocking_queues = self._demands[queue].list_blocking_queues()
+            reached_queues += [name for name in blocking_queues if name not in reached_queues]
+        return False
+
+    def _list_blocking_queues(self) -> Collection[str]:
+        """Return the queues for which this queue's jobs wait, if these jobs leave no room for another one."""
+        slot_count = min(self._concurrency, self._queue.limit.running_max or self._concurrency)
+        return self._awaited_queues if self.lender_count >= slot_count else ()
 
     def may_borrow(self, job: LockedJob) -> bool:
         """Return whether a job may run in a lent slot: this process waits for it, or another process may."""
         record = job.record
         if not wants_result(record):
             return False
-        return read_job_id(record) in self._demand.ids or self._find_function(record) not in self._parent_functions
+        if read_job_id(record) in self._demand.ids or self._find_function(record) not in self._parent_functions:
+            return True
+        membership = read_set_header(record)
+        if membership is None:
+            return False
+        set_id, _ = membership
+        return set_id.id in self._demand.ids  # its final job is awaited
 
     def should_keep(self, job: LockedJob) -> bool:
         """Return whether a locked job should stay here for a lent slot: if returned, it goes behind the backlog."""
-        return bool(self._demand.ids) and 0 < len(self._lenders) < len(self._running) and self.may_borrow(job)
+        return 0 < len(self._lenders) < len(self._running) and self._waits_for_itself() and self.may_borrow(job)
 
     def report(self, job: LockedJob, event: WaitEvent, queue: str, job_id: str) -> None:
         """Note that a job begins or ends a wait for the job `job_id` of `queue`. It works in any event loop."""
@@ -142,11 +169,11 @@ class LentSlots:
                 self._parent_functions[self._find_function(job.record)] += 1
         self.waits[job][queue, job_id] += 1
         self._lenders.add(job)
-        demand = self._demands[queue]
-        demand.ids[job_id] += 1
-        demand.on_new_wait()
-        if demand is not self._demand:
-            self._demand.on_new_wait()  # a job of the other queue may have waited for this slot
+        self._awaited_queues[queue] += 1
+        self._demands[queue].ids[job_id] += 1
+        for demand in self._demands.values():
+            if demand.ids:  # this wait may close a circle through any awaited queue
+                demand.on_new_wait()
 
     def _end_wait(self, job: LockedJob, queue: str, job_id: str, *, is_answered: bool) -> None:
         is_full = len(self._running) >= self._concurrency or self._is_at_limit()
@@ -156,6 +183,7 @@ class LentSlots:
         elif is_full and self._are_all_waiting:
             self._gave_up[job] = queue, self._failure_count
         _decrement(self._demands[queue].ids, job_id)
+        _decrement(self._awaited_queues, queue)
         _decrement(self.waits[job], (queue, job_id))
         if not self.waits[job]:
             self._lenders.discard(job)
@@ -166,6 +194,7 @@ class LentSlots:
         One process cannot know that for sure: other processes may hold the permits, or run the other queue.
         """
         for queue, job_id in self.waits.pop(job).elements():
+            _decrement(self._awaited_queues, queue)
             _decrement(self._demands[queue].ids, job_id)
         self._lenders.discard(job)
         if wants_result(job.record):

@@ -50,6 +50,7 @@ class JobSet:
         self._sender = sender
         self._calls = sender.calls
         self._additions = additions
+        self._member_queues = set[str]()  # a job that waits for the final job also waits for these
 
     @mark_as_async
     def add(self, function: SetFunction[P], /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, str]:
@@ -101,7 +102,9 @@ class JobSet:
     def final(self) -> SentJob[Any]:
         """The final job, which is `waiting` from the end of the block of `open_set`: `await pages.final.result()`."""
         set_id = SetId.parse(self.id)
-        return SentJob("" if set_id is None else set_id.id, self._sender)
+        final = SentJob[Any]("" if set_id is None else set_id.id, self._sender)
+        final._member_queues = tuple(sorted(self._member_queues))
+        return final
 
     @property
     def blocking(self) -> BlockingJobSet:
@@ -131,6 +134,7 @@ class JobSet:
             raise ValueError("The function belongs to another app than the job set. Fix: declare both in one app.")
         if job.options.unique:
             raise ValueError("A member of a job set cannot have unique=. Fix: remove it: a retry adds no member twice.")
+        self._member_queues.add(job.queue.name)
         token = additions.append(job)
         return set_id.compute_job_id(token), additions if additions.must_store else None
 

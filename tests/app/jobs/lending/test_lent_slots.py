@@ -277,3 +277,41 @@ async def test_a_job_that_fails_while_all_wait_for_another_process_names_the_cau
         await report.send()
         await t.settle()
     assert ("no result from queue pages" in caplog.text) != is_caught
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("rate_queue", ["rates", "orders"])
+async def test_a_queue_in_the_middle_of_a_chain_of_waits_stays_a_lock(rate_queue: str) -> None:
+    app = RedBroker()
+    queues = {name: app.queue(name) for name in ("orders", "rates")}
+    counts = Counter[str]()
+    book = declare_reports(app.queue("ledger", concurrency=1), queues[rate_queue], counts)
+
+    @queues["orders"].function
+    async def order(number: int) -> None:
+        await call(book, number)
+
+    async with app.test():
+        await asyncio.gather(*(call(order, number) for number in range(5)))
+    assert counts == {"open": 0, "most": 1, "done": 5}
+
+
+async def test_reading_a_stored_result_lends_no_slot(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("ledger", concurrency=1, partitions=1, retry=ONCE)
+    lock = asyncio.Lock()
+
+    @queue.function(result=True)
+    async def book() -> None:
+        assert not lock.locked()
+
+    @queue.function
+    async def audit(job_id: str) -> None:
+        async with lock:
+            await app.job(job_id).result()
+            await asyncio.sleep(0.01)
+
+    async with app:
+        first = await book.send()
+        await first.result()
+        await asyncio.gather(*(wait for _ in range(20) for wait in (call(audit, first.id), call(book))))
