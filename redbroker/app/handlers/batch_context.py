@@ -185,6 +185,12 @@ class BatchContext(SendingContext):
         super().__init__(group, send, app)
         self.records = records
 
+    def _list_current_records(self) -> list[ConsumerRecord]:
+        """Return the undecoded records for which the caller works: that of its `with record:`, or else all."""
+        block = CURRENT_BLOCK.get()
+        records = self.records if block is None else [block.record]
+        return [record._stored for record in records]
+
     @property
     def _topic(self) -> str | None:
         """The subscription's topic; None without records."""

@@ -27,6 +27,7 @@ from redbroker.jobs.store import ResultDroppedError
 
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
+    from redbroker.app.jobs.failure_callbacks import FailureCallbacks
     from redbroker.app.jobs.job_outages import JobOutages
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.reporter import Reporter
@@ -54,6 +55,7 @@ class JobEndings:
         reporter: Reporter,
         outages: JobOutages,
         sets: SetKeeper,
+        failure_callbacks: FailureCallbacks,
     ) -> None:
         self._queue = queue
         self._sender = sender
@@ -64,6 +66,7 @@ class JobEndings:
         self._reporter = reporter
         self._outages = outages
         self._sets = sets
+        self._failure_callbacks = failure_callbacks
         self._log = RateLimitedLog(log)
 
     async def end(
@@ -72,7 +75,8 @@ class JobEndings:
         """Count a job that has ended. With an `attempt`, first store its encoded `result`, or None if cancelled."""
         if attempt is not None:
             await self._store_result(attempt, record, result)
-        if has_set(record):
+        callback_follows = state == "failed" and self._failure_callbacks.has_callback(record)
+        if has_set(record) and not callback_follows:  # otherwise `FailureCallbacks` notifies the set
             await self._sets.report_end(record)
         if state == "succeeded":
             self._counts.handled += 1

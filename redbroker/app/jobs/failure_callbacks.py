@@ -1,6 +1,6 @@
 """Calls `on_failure` for a job that has failed for good.
 
-    dead letter and result ─► on_failure ─► acknowledgement
+    dead letter and result ─► on_failure ─► its set, if it has one ─► acknowledgement
 
 So if the process dies during the call, another one gets the job, and calls the function again. The function itself may
 be what ends the process. Therefore its last call comes after the acknowledgement.
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
 
     from redbroker.app.calls.chain import Chain
     from redbroker.app.jobs.locked_partition import LockedJob
+    from redbroker.app.jobs.sets.keeper import SetKeeper
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
 
@@ -78,7 +79,9 @@ class FailureCallbacks:
         *,
         find_function: Callable[[ConsumerRecord], str | None],
         decode: Callable[[ConsumerRecord], Any],
+        sets: SetKeeper,
     ) -> None:
+        self._sets = sets
         self._chain = chain
         self._sender = sender
         self._find_function = find_function
@@ -131,6 +134,7 @@ class FailureCallbacks:
                 format_error_location(callback_error),
                 exc_info=self._chain.tracebacks.return_if_new(callback_error),
             )
+        await self._sets.report_end(record)  # only now, so that the final job sees what the call has done
 
 
 def is_last_call(job: LockedJob, attempts_max: int) -> bool:

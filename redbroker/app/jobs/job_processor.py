@@ -161,7 +161,6 @@ class JobProcessor:
         self._old_jobs_log = RateLimitedLog(log)
         self._reminders = Reminders(log)
         self.sets = SetKeeper(queue, sender, store)
-        self.endings = JobEndings(queue, sender, store, chain=chain, reporter=reporter, outages=outages, sets=self.sets)
         callbacks: dict[str | None, OnFailure | None] = {None: queue.on_failure}
         callbacks.update((name, target.on_failure) for name, target in worker.targets.items())
         self.failure_callbacks = FailureCallbacks(
@@ -170,6 +169,17 @@ class JobProcessor:
             sender,
             find_function=self.find_function,
             decode=lambda record: self._decode(record)[1],
+            sets=self.sets,
+        )
+        self.endings = JobEndings(
+            queue,
+            sender,
+            store,
+            chain=chain,
+            reporter=reporter,
+            outages=outages,
+            sets=self.sets,
+            failure_callbacks=self.failure_callbacks,
         )
         self._last_unknown_job_ms = 0
         self.running_attempts = RunningAttempts()

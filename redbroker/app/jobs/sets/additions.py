@@ -34,11 +34,8 @@ class Additions(ABC):
         self._unstored_bytes = 0
         self._lock = threading.Lock()
         self._storing = asyncio.Lock()
-
-    @property
-    def total(self) -> int:
-        """How many jobs were appended."""
-        return self._call_counts.total()
+        self.stored_count = 0
+        """How many jobs were stored. It is not counted in `append`, which `SoftTimeout` can interrupt anywhere."""
 
     @property
     @abstractmethod
@@ -61,6 +58,7 @@ class Additions(ABC):
             while self._unstored:
                 members = await self._encode_chunk(store)
                 await self._store_chunk(store, members)
+                self.stored_count += len(members)
                 with self._lock:
                     for _ in members:
                         _, job = self._unstored.popleft()

@@ -24,13 +24,21 @@ def name_next_set(final_call: bytes) -> str:
     if call is None or current is None:
         return ""
     record, topic, group = current
-    history = find_earlier_attempts(record, topic)
-    origin = read_original_position(record, history.topic) or format_origin(history).encode()
+    # A batch can come again with further records. It is then another creator, or their members would be left out.
+    is_batch = hasattr(call.context, "_list_current_records")
+    records = call.context._list_current_records() if is_batch else [record]
+    origins = [_find_origin(record, topic) for record in records]
     if call.set_counts is None:
         call.set_counts = Counter()
-    name = hash_to_id(group, origin, final_call)
+    name = hash_to_id(group, *origins, final_call)
     call.set_counts[name] += 1
     return hash_to_id(name, call.set_counts[name])
+
+
+def _find_origin(record: ConsumerRecord, topic: str) -> bytes:
+    """Return the position at which a record was first sent, before any retry or redrive."""
+    history = find_earlier_attempts(record, topic)
+    return read_original_position(record, history.topic) or format_origin(history).encode()
 
 
 def _find_record(call: HandlerCall) -> tuple[ConsumerRecord, str, str] | None:

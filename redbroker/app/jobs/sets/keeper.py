@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 from redbroker.app.jobs.sets.members import check_member, copy_outcome, send_unsent_members
 from redbroker.app.jobs.sets.set_store import SetGoneError, SetStore
 from redbroker.base.background import run_until_first_ends
+from redbroker.base.error_text import format_error
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.folded_log import Reminders
 from redbroker.base.resent_header import is_resent
@@ -24,7 +25,7 @@ if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
     from redbroker.engine.metadata.topic import Topic
-    from redbroker.engine.shares.job_sets import MemberStatus, StoredSet
+    from redbroker.engine.shares.job_sets import MemberStatus, Selection, StoredSet
     from redbroker.jobs.store import QueueStore
 
 log = logging.getLogger(__name__)
@@ -106,9 +107,7 @@ class SetKeeper:
         """Check some sets that are due, and wait until more may be."""
         wait_for_change = self._store.watch_schedules(topic)
         due_sets, wait_ms = await self._store.take_due_sets(topic)
-        for result in await gather_results(self._check_set(topic, job_set) for job_set in due_sets):
-            if isinstance(result, KafkaError):
-                self._log_error(result)
+        await gather_results(self._check_or_log(topic, job_set) for job_set in due_sets)
         if due_sets or wait_ms == 0:
             await asyncio.sleep(PAUSE_S * len(due_sets))
             return
@@ -117,24 +116,44 @@ class SetKeeper:
             waits.append(self._sender.clock.sleep_at_least(wait_ms / 1000))
         await run_until_first_ends(*waits)
 
+    async def _check_or_log(self, topic: Topic, job_set: StoredSet) -> None:
+        """Check a set, and only log an error. One that cannot be decoded would else stop each process in turn."""
+        try:
+            await self._check_set(topic, job_set)
+        except KafkaError as error:
+            self._log_error(error)
+        except Exception as error:
+            set_id = SetId(self._queue.name, topic.name, job_set.id)
+            message = "The job set %s cannot be checked, so its final job may not be sent: %s"
+            self._reminders.add("unreadable set", logging.ERROR, message, set_id, format_error(error))
+
     async def _check_set(self, topic: Topic, job_set: StoredSet) -> bool:
         """Send the unsent members of a set, and end those that are gone. Return whether a member has ended.
 
         If the set is cancelled, cancel all its members. Raises KafkaError.
         """
         store = SetStore(self._sender, SetId(self._queue.name, topic.name, job_set.id), CALL_TIMEOUT_S)
-        if await store.run(store.calls.read_members, "unsent", 0, 1):  # only then does a check need Write
-            await send_unsent_members(store)
         cancels = bool(job_set.is_cancelled)
+        if await store.run(store.calls.read_members, "unsent", 0, 1):  # only then does a check need Write
+            try:
+                await send_unsent_members(store)
+            except KafkaError:
+                if not cancels:
+                    raise
+                await self._check_members(store, "unsent", cancels=True)  # a full Redis must not prevent a cancel
+        return await self._check_members(store, "sent", cancels=cancels)
+
+    async def _check_members(self, store: SetStore, selection: Selection, *, cancels: bool) -> bool:
+        """End the first members that are gone, or with `cancels` all that can be. Return whether one has ended."""
         has_changed = False
-        members = await store.run(store.calls.read_members, "sent", 0, FIRST_MEMBERS)
+        members = await store.run(store.calls.read_members, selection, 0, FIRST_MEMBERS)
         while members:
             results = await gather_results(check_member(store, member, cancels=cancels) for member in members)
             ended_count = sum(map(value_or_raise, results))
             if not ended_count and not cancels:
                 break
             has_changed |= ended_count > 0
-            members = await store.run(store.calls.read_members, "sent", members[-1].number, JOBS_PER_CALL_MAX)
+            members = await store.run(store.calls.read_members, selection, members[-1].number, JOBS_PER_CALL_MAX)
         return has_changed
 
     def _log_error(self, error: KafkaError) -> None:

@@ -118,14 +118,16 @@ async def _find_ending(store: SetStore, member: SetMember, *, cancels: bool) -> 
         await calls.cancel(topic, *location, Origin.from_state(state).keep_ms)
         state = await calls.read(job_id)
     if state is not None and (state.has_ended or state.is_running):
-        return _read_ending(state)
+        ending = _read_ending(state)
+        if ending is None or ending.outcome != "failed":  # a failed job stays in its queue while `on_failure` runs
+            return ending
     reason = "lost" if topic is None else await calls.find(topic, *location, is_known=True)
     if not reason:
         return None
     state = await calls.read(job_id)  # the job may have begun or ended meanwhile
     if state is not None and (state.has_ended or state.is_running):
         return _read_ending(state)
-    if reason == "cancelled":
+    if reason == "cancelled" or (cancels and state is None):  # without a state, it was never sent
         return MemberEnding("cancelled")
     return MemberEnding("failed", encode_no_result(job_id, member.queue, reason))
 

@@ -92,21 +92,29 @@ class OpenSet:
         """Close the set and send its members. If the block `has_failed`, or closing does, discard the set."""
         job_set = self._job_set
         job_set._additions = None
-        if not job_set.is_new:
-            return
         if has_failed:
-            await self._discard()
+            if job_set.is_new:
+                await self._discard()
             return
+        if job_set.is_new:
+            await self._close()
+        store = await job_set._open_store()
+        if job_set.is_new:
+            await self._start(store)
+        else:
+            await self._register_if_left_out(store)
+
+    async def _close(self) -> None:
+        """Store the remaining members, and close the set. If that fails, discard it."""
+        job_set = self._job_set
         store = SetStore(self._sender, self._set_id)
         try:
             await self._additions.store(store)
-            stored_id = await store.run(store.calls.close_set, self._additions.total)
+            stored_id = await store.run(store.calls.close_set, self._additions.stored_count)
         except Exception:
             await self._discard()
             raise
-        if stored_id == self._set_id.id:
-            await self._start(store)
-        else:  # another process has closed the same set first
+        if stored_id != self._set_id.id:  # another process has closed the same set first
             job_set.id = str(self._set_id._replace(id=stored_id))
             job_set.is_new = False
 
@@ -118,13 +126,25 @@ class OpenSet:
 
     async def _start(self, store: SetStore) -> None:
         """Give the final job a status, and send the members. The set runs in any case, so an error is only logged."""
-        final = self._final
-        function = parse_function_name(final.value)
-        location = None, SETS_PARTITION, self._set_id.id, NO_OFFSET, ""  # no topic, because the job is not there yet
-        register = partial(store.calls.register, *location, function=function, keep_ms=final.keep_ms)
         try:
-            await store.retry(partial(register, due_ms=0, delay_ms=0, durable=False))
+            await self._register_final(store, parse_function_name(self._final.value))
             await send_unsent_members(store)
         except KafkaError as error:
             message = "The job set %s is stored. A process that runs its queue sends the remaining members, because: %s"
             log.warning(message, self._set_id, error)
+
+    async def _register_if_left_out(self, store: SetStore) -> None:
+        """Give the final job of an earlier set a status: its creator may have stopped right after closing it."""
+        with contextlib.suppress(KafkaError):
+            stored = await store.run(store.calls.read_set)
+            if stored is None:
+                return
+            is_recent = self._sender.clock.now_ms() - stored.changed_ms < self._final.keep_ms
+            if stored.state == "running" or is_recent:  # otherwise the job may have ended, and its status expired
+                await self._register_final(store, stored.final)
+
+    async def _register_final(self, store: SetStore, function: str) -> None:
+        """Give the final job a status, unless it has one. Raises KafkaError."""
+        location = None, SETS_PARTITION, store.set_id.id, NO_OFFSET, ""  # no topic, because the job is not there yet
+        register = partial(store.calls.register, *location, function=function, keep_ms=self._final.keep_ms)
+        await store.retry(partial(register, due_ms=0, delay_ms=0, durable=False))
