@@ -222,6 +222,8 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
             mark_as_own(task.func)
             path = f"{type(error).__module__}.{type(error).__qualname__}"
             retry = self._app.queues[queue].options.retry
+            if isinstance(error, TryAgain) and job.is_last_attempt:
+                error._note_last_attempt()
             attempt["error"] = {"exception_class_path": path, "traceback": format_traceback(error, TRACEBACK_BYTES_MAX)}
             attempt["finished_at"] = now().isoformat()
             failure = error if isinstance(error, Exception) else RuntimeError(f"The task has raised {error!r}.")

@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.base.durations import Duration, to_ms
+from redbroker.base.error_text import format_error
 from redbroker.base.resent_header import remove_resent_header
 from redbroker.client.serializers import JSON
 from redbroker.client.types import ConsumerRecord
@@ -138,9 +139,18 @@ class TryAgain(Exception):
 
         raise TryAgain("30s")
 
-    It uses up an attempt. After the last one, the job fails as with any other exception.
+    It uses up an attempt. After the last one, the job fails as with any other exception. Its error then names the
+    cause, as in `raise TryAgain("30s") from error`.
     """
 
     def __init__(self, delay: Duration) -> None:
         self.delay_ms = to_ms("delay", delay)
         super().__init__(f"again in {self.delay_ms / 1000:g} s")
+
+    def _note_last_attempt(self) -> None:
+        """Replace the message, which promises another attempt, by one that names the cause."""
+        message = "no attempt is left"
+        cause = self.__cause__ if self.__suppress_context__ else self.__context__
+        if cause is not None:
+            message += f" after {format_error(cause)}"
+        self.args = (message,)

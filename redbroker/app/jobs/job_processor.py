@@ -491,6 +491,8 @@ class JobProcessor:
         attempt_number = job.attempt
         record = job.record
         delay_ms = choose_retry_delay_ms(retry, attempt_number, error)
+        if delay_ms is None and isinstance(error, TryAgain):
+            error._note_last_attempt()
         # Operators see the error while the job waits for a retry. Without a retry, its earlier error is deleted.
         reported_error = NO_ERROR if delay_ms is None else format_error(error) + format_error_location(error)
         self._reporter.note_error(job, reported_error)

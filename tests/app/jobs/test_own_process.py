@@ -395,3 +395,22 @@ async def test_if_the_template_dies_the_app_stops_and_says_why(valkey: Server) -
         assert s.process.returncode == 1
         assert b"TemplateError: The template process" in errors
         assert not any(map(runs, s.pids))
+
+
+@pytest.mark.parametrize("own_process", [False, True])
+async def test_the_last_try_again_names_its_cause(
+    valkey: Server, caplog: pytest.LogCaptureFixture, own_process: bool
+) -> None:
+    app = RedBroker(valkey.url)
+
+    @app.queue("pages").function(own_process=own_process, result=True, retry=Retry(attempts=2))
+    def read() -> None:
+        raise TryAgain("1ms") from OSError("locked")
+
+    message = "TryAgain: no attempt is left after OSError: locked"
+    async with app:
+        job = await read.send()
+        with pytest.raises(JobError, match=message):
+            await job.result()
+        assert (await job.status()).error == message
+    assert message in caplog.text
