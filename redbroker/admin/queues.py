@@ -157,6 +157,13 @@ async def change_queue(cluster: Cluster, queue: str, change: QueueChange, name: 
             raise UsageError(error.message)  # scripts of users depend on this exit code
         raise error
     if outcome == "unknown":
+        from redbroker.jobs.set_ids import SetId
+
+        if change == "cancel" and SetId.parse(name):
+            raise UsageError(
+                f"queue {queue} has no unfinished job set {name}; it may have ended."
+                f" `redbroker queue describe {queue}` lists the job sets"
+            )
         raise UsageError(
             f"queue {queue} has no schedule and no waiting job {quote_name(name) or repr(name)}; it may have ended."
             f" `redbroker queue jobs {queue}` lists the jobs, and `redbroker queue describe {queue}` the schedules"

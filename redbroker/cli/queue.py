@@ -407,6 +407,7 @@ def render_sets(sets: Sequence[SetRow]) -> RenderableType:
         {
             "job set": row["id"],
             "final job": row["final"],
+            "arguments": shorten(row["arguments"]),
             "state": f"{row['state']}, cancelled" if row["is_cancelled"] else row["state"],
             "ended": f"{row['total'] - row['unfinished']:,} of {row['total']:,}",
             "failed": row["failed"] or None,

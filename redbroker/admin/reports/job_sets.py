@@ -35,6 +35,8 @@ class SetRow(TypedDict):
 
     id: str
     final: str
+    arguments: str | None
+    """Those of the final job, cut off if they are long. None in a finished set, which no longer has that job."""
     state: str
     is_cancelled: bool
     total: int
@@ -72,16 +74,20 @@ async def list_sets(engine: Engine, queue: str, topics: Collection[Topic]) -> tu
     """
     from redbroker.jobs.set_ids import SetId
 
-    rows: list[SetRow] = []
+    sets: list[tuple[Topic, StoredSet]] = []
     for topic in topics:
         first_sets = await engine.job_sets.load_first(topic, SEARCHED_SETS_MAX)
         last_sets = await engine.job_sets.load_last(topic, SETS_MAX + 1)
         sets_by_id = {job_set.id: job_set for job_set in first_sets + last_sets}
-        rows += [_build_set_row(SetId(queue, topic.name, id), job_set) for id, job_set in sets_by_id.items()]
-    rows.sort(key=lambda row: row["opened_ms"])
-    unfinished_rows = [row for row in rows if row["state"] != "finished"]
-    finished_rows = [row for row in reversed(rows) if row["state"] == "finished"]
-    return (unfinished_rows + finished_rows)[:SETS_MAX], len(rows) > SETS_MAX
+        sets += [(topic, job_set) for job_set in sets_by_id.values()]
+    sets.sort(key=lambda pair: pair[1].opened_ms)
+    unfinished_sets = [(topic, job_set) for topic, job_set in sets if job_set.state != "finished"]
+    finished_sets = [(topic, job_set) for topic, job_set in reversed(sets) if job_set.state == "finished"]
+    rows = []
+    for topic, job_set in (unfinished_sets + finished_sets)[:SETS_MAX]:
+        set_id = SetId(queue, topic.name, job_set.id)
+        rows.append(await _load_set_row(engine, topic, set_id, job_set))
+    return rows, len(sets) > SETS_MAX
 
 
 async def load_set(engine: Engine, request: ReportRequest) -> SetPage | None:
@@ -107,7 +113,8 @@ async def load_set(engine: Engine, request: ReportRequest) -> SetPage | None:
         return None
     members, next_after = await _find_members(engine, topic, job_set, int(after))
     member_rows = [_build_member_row(set_id, member) for member in members]
-    return {**_build_set_row(set_id, job_set), "members": member_rows, "next": next_after}
+    set_row = await _load_set_row(engine, topic, set_id, job_set)
+    return {**set_row, "members": member_rows, "next": next_after}
 
 
 async def _find_members(
@@ -133,10 +140,16 @@ async def _find_members(
     return members, None
 
 
-def _build_set_row(set_id: SetId, job_set: StoredSet) -> SetRow:
+async def _load_set_row(engine: Engine, topic: Topic, set_id: SetId, job_set: StoredSet) -> SetRow:
+    from redbroker.jobs.listing import describe_call
+
+    arguments = None
+    if job_set.state != "finished" and (batch := await engine.job_sets.load_final(topic, job_set.id)):
+        _, arguments = describe_call(next(iter_records(batch)).value)
     return {
         "id": str(set_id),
         "final": job_set.final,
+        "arguments": arguments,
         "state": job_set.state,
         "is_cancelled": bool(job_set.is_cancelled),
         "total": job_set.total,

@@ -16,6 +16,8 @@ from tests.support.console import running_console
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
+FINAL_CALL = 'finish {"document":2}'
+
 
 async def leave_sets(url: str, delayed_count: int = 1) -> tuple[str, str]:
     """Leave a running set with a succeeded, a failed and delayed members, and a finished set. Return their ids."""
@@ -57,18 +59,21 @@ def test_the_command_shows_and_cancels_a_set(valkey: Server, queue: list[str]) -
     describe = *queue, "describe", "documents"
     rows = [(row["id"], row["state"], row["total"], row["failed"]) for row in as_json(*describe)["sets"]]
     assert rows == [(running, "running", 3, 1), (finished, "finished", 1, 0)]
-    assert f"{running} finish running 2 of 3 1" in " ".join(command(*describe).out.split())
+    assert f"{running} {FINAL_CALL} running 2 of 3 1" in " ".join(command(*describe).out.split())
     members = as_json(*describe, "--set", running)["members"]
     assert [(row["arguments"], row["state"]) for row in members] == [
         ('{"page":13}', "failed"),
         ('{"page":100}', "unfinished"),
     ]
     assert "ValueError: torn" in command(*describe, "--set", running).out
+    assert FINAL_CALL in " ".join(command(*describe, "--set", running).out.split())
     assert "first page" in command(*describe, "--set", running, "--after", "x").err
     assert "has no job set" in failure(2, *queue, "describe", "pages", "--set", running)
     assert "keeps 1 unfinished job set" in command(*queue, "empty", "documents", "--dry-run").err
     assert "loses 1 unfinished job set" in command(*queue, "delete", "documents", "--dry-run").err
-    assert "may have ended" in failure(2, *queue, "cancel", "documents", finished, "--yes")
+    assert f"no unfinished job set {finished}; it may have ended" in failure(
+        2, *queue, "cancel", "documents", finished, "--yes"
+    )
     assert "may have ended" in failure(2, *queue, "cancel", "pages", running, "--yes")
     assert as_json(*queue, "cancel", "documents", running, "--yes") == {"cancelled": running}
     assert asyncio.run(run_final_job(valkey.url, running)) == ["succeeded", "failed", "cancelled"]
@@ -95,11 +100,11 @@ def test_lists_are_bounded_and_memory_is_counted(valkey: Server, monkeypatch: py
 def test_the_console_shows_and_cancels_a_set(valkey: Server) -> None:
     running, finished = asyncio.run(leave_sets(valkey.url))
     with running_console(valkey.url) as site:
-        assert f"{running} finish running 2 of 3 1 0 0" in site.text("/queues/documents")
+        assert f"{running} {FINAL_CALL} running 2 of 3 1 0 0" in TextBrowser(site, "/queues/documents").text
         assert "Cancel…" not in site.text(f"/queues/documents?set={finished}")
         assert "has no job set" in site.text("/queues/documents?set=none", 400)
         browser = TextBrowser(site, f"/queues/documents?set={running}")
         assert '{"page":13} ValueError: torn pages failed' in browser.text
         browser.submit("Yes, cancel it")
-        assert f"{running} finish running cancelled" in browser.text
+        assert f"{running} {FINAL_CALL} running cancelled" in browser.text
     assert asyncio.run(run_final_job(valkey.url, running)) == ["succeeded", "failed", "cancelled"]
