@@ -44,7 +44,7 @@ class Additions(ABC):
 
     def append(self, job: NewSetJob) -> str:
         """Note a job for the next `store`, and return its token."""
-        call_hash = hash_to_id(job.queue.name, job.value)
+        call_hash = hash_to_id(job.queue.name, job.identify_call())
         with self._lock:
             self._call_counts[call_hash] += 1
             token = hash_to_id(self._adder, call_hash, self._call_counts[call_hash])
@@ -103,9 +103,10 @@ class CreatorAdditions(Additions):
 
 
 class MemberAdditions(Additions):
-    """The jobs that a member adds to its running set. They are stored and sent at once.
+    """The jobs that a member adds to its set. They are stored and sent at once.
 
-    If the set has ended, as it usually has when a failed member is redriven, the jobs run without becoming members.
+    A redriven member also adds to a finished set. If the set is gone, or has ended without a failure, the jobs run
+    without becoming members.
     """
 
     @property

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol
 
 from redbroker.app.jobs.checked_options import CheckedOptions, check_waiting_job, join_headers
+from redbroker.app.jobs.values.tagged_json import RefusedValue, TagWriter
 from redbroker.app.jobs.waiting_jobs import build_job_batch
 from redbroker.engine.shares.job_sets import SetMember
 from redbroker.engine.shares.results import TTL_MS
-from redbroker.jobs.records import ID_HEADER, RESULT_HEADER, SENT_HEADER
+from redbroker.jobs.records import ID_HEADER, RESULT_HEADER, SENT_HEADER, parse_function_name
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -32,6 +34,19 @@ class NewSetJob(NamedTuple):
     def keep_ms(self) -> int:
         """For how long its status is kept. A set may read that late, if no process has reported the end of the job."""
         return max(self.options.keep_ms, self.queue.keep_ms, TTL_MS)
+
+    def identify_call(self) -> bytes:
+        """Return bytes by which a retry recognises this call. In `value`, each process orders a `set` differently."""
+        function = parse_function_name(self.value)
+        arguments = self.sender.queues[self.queue.name]._decode_arguments(function, self.value)
+        if arguments is None:
+            return self.value
+        try:
+            with_sorted_sets = TagWriter((), allows_others=True).write(arguments, (function,))
+        except RefusedValue:
+            return self.value
+        # The bytes of the value tell apart what the writer leaves out, such as the names of classes.
+        return json.dumps([function, with_sorted_sets], sort_keys=True).encode() + bytes(sorted(self.value))
 
     async def encode(self, set_id: SetId, token: str) -> SetMember:
         """Return the job as its set stores it. Raises `DeliveryError` if its topic would reject it."""

@@ -47,7 +47,7 @@ class OpenSet:
         self._calls = final.sender.calls
 
     async def __aenter__(self) -> JobSet:
-        return await self._open(name_next_set(self._final.value))
+        return await self._open(name_next_set(self._final.identify_call()))
 
     async def __aexit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -55,7 +55,7 @@ class OpenSet:
         await self._leave(has_failed=error is not None)
 
     def __enter__(self) -> BlockingJobSet:
-        return self._calls.run(partial(self._open, name_next_set(self._final.value))).blocking
+        return self._calls.run(partial(self._open, name_next_set(self._final.identify_call()))).blocking
 
     def __exit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
