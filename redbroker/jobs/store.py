@@ -405,9 +405,9 @@ class Calls(Protocol):
         """Return whether a member should still run."""
 
     async def end_member(self, topic: Topic, id: Id, token: Digest, outcome: MemberOutcome, data: bytes) -> None:
-        """Store the first outcome of a member, with its result `data`. If it was the last one, send the final job.
+        """Store the outcome of a member, with its result `data`. If it was the last one, send the final job.
 
-        An empty `token` says how the final job has ended.
+        Only a failure is ever replaced, and only by a success. An empty `token` says how the final job has ended.
         """
 
     async def take_due_sets(self, topic: Topic) -> tuple[list[StoredSet], int | None]:

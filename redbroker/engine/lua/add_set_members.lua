@@ -1,7 +1,8 @@
--- add_set_members: adds members to an open or running job set, unless it has their tokens already.
+-- add_set_members: adds members to a job set, unless it has their tokens already.
 --
 -- It returns the number of each member that is not sent to its queue yet, and 0 for the others. It returns -1 for one
--- that is too late, because all members have ended or the set is gone.
+-- that is too late, because the set is gone, or all members have ended and none can be redriven. So a finished set can
+-- grow: a redriven final job must see the jobs that a redriven member has added.
 --
 -- KEYS     sets set_members set_times
 -- ARGV     id
@@ -13,7 +14,7 @@ local TOO_LATE = -1
 
 local set = load_set(sets, id)
 local is_gone = not set or set.state == 'deleted'
-local has_ended = is_gone or set.state == 'finished' or is_complete(set)
+local has_ended = is_gone or (is_closed(set) and set.succeeded + set.expired + set.cancelled == set.total)
 
 local function add_member(token, member)
   local number = not is_gone and redis.call('HGET', sets, id .. '#' .. token)

@@ -1,7 +1,8 @@
 -- end_set_member: stores how a member of a job set has ended, and returns whether the final job is due.
 --
--- The first outcome of a member stays. An empty `token` stands for the final job. Unless that has failed, and may be
--- redriven, the set is then kept for only `keep_ms` more.
+-- The first outcome of a member stays, except that a success replaces a failure: the job was redriven. A finished set
+-- stays finished. An empty `token` stands for the final job. Unless that has failed, and may be redriven, the set is
+-- then kept for only `keep_ms` more.
 --
 -- KEYS     sets set_members set_times
 -- ARGV     id token outcome result
@@ -17,11 +18,15 @@ if token == '' then
   if set.state == 'finished' and outcome ~= 'failed' then set_due(set_times, id, clock() + set.keep_ms) end
   return 0
 end
-local number = set.state == 'running' and redis.call('HGET', sets, id .. '#' .. token)
-if number and redis.call('HSETNX', sets, id .. '=' .. number, outcome .. ' ' .. result) == 1 then
+local number = is_closed(set) and redis.call('HGET', sets, id .. '#' .. token)
+local ending = number and redis.call('HGET', sets, id .. '=' .. number)
+local is_repaired = ending and outcome == 'succeeded' and string.match(ending, '^failed')
+if number and (not ending or is_repaired) then
+  redis.call('HSET', sets, id .. '=' .. number, outcome .. ' ' .. result)
+  if is_repaired then set.failed = set.failed - 1 end
   redis.call('ZREM', set_members, member_entry(id, UNSENT, number), member_entry(id, SENT, number))
   set[outcome] = set[outcome] + 1
-  set.changed_ms = clock()
+  if set.state == 'running' then set.changed_ms = clock() end
   store_set(sets, id, set)
 else
   write_for_wait(sets)

@@ -1,6 +1,6 @@
 -- read_set_members: returns up to `count` members of a job set whose numbers follow `after`, in order.
 --
--- `selection` is 'all', or else 'unsent' or 'sent', which are members of a running set that have not ended. For each
+-- `selection` is 'all', or else 'unsent' or 'sent', which are members of a closed set that have not ended. For each
 -- member, the reply has its number, its job, and its ending or ''.
 --
 -- KEYS     sets set_members
@@ -15,7 +15,7 @@ if not set or set.state == 'deleted' then return {} end
 local numbers = {}
 if selection == 'all' then
   for number = after + 1, math.min(set.total, after + count) do numbers[#numbers + 1] = number end
-elseif set.state == 'running' then
+elseif is_closed(set) then
   local phase = selection == 'sent' and SENT or UNSENT
   local first, last = member_entry(id, phase, after + 1), member_entry(id, phase, set.total)
   for i, entry in ipairs(redis.call('ZRANGE', set_members, '[' .. first, '[' .. last, 'BYLEX', 'LIMIT', 0, count)) do

@@ -16,7 +16,7 @@ local function remove_entries(id, set)
     local number = string.format('%d', set.total)
     local member = redis.call('HGET', sets, id .. ':' .. number) or ''
     redis.call('HDEL', sets, id .. ':' .. number, id .. '=' .. number, id .. '#' .. string.match(member, '^%x*'))
-    redis.call('ZREM', set_members, member_entry(id, UNSENT, number))
+    redis.call('ZREM', set_members, member_entry(id, UNSENT, number), member_entry(id, SENT, number))
     set.total = set.total - 1
     removals_left = removals_left - 1 - math.floor(#member / 4096) -- large ones take longer to read
   end

@@ -158,7 +158,7 @@ class JobSets:
         return status
 
     async def end_member(self, topic: Topic, id: str, token: str, outcome: MemberOutcome, result: bytes) -> bool:
-        """Store the first outcome of a member, and return whether `finish` is due. The final job has no `token`."""
+        """Store the outcome of a member, and return whether `finish` is due. The final job has no `token`."""
         return bool(await self._write(topic, "end_set_member", id, token, outcome, result))
 
     async def load_final(self, topic: Topic, id: str) -> bytes:

@@ -6,7 +6,8 @@
 | unfinished | a closed set has not finished, its final job has never returned, or a queue is not empty at the end |
 | second-final | the queue has the final job of a set twice, or its creator has closed two sets |
 | early-final | the final job began before a member had ended |
-| wrong-members | a set lacks a member, lists one twice or out of order, or its list or counts have changed |
+| wrong-members | a set lacks a member, lists one twice or out of order, miscounts, or has changed without a repair |
+| missed-repair | a set lists a member as failed after the success of its redrive was stored |
 | wrong-outcome | the state or the result of a job is not what has happened to it |
 | ran-twice | a job ran again after its end, or repeated an attempt, and no fault of its process explains that |
 | expired-job-ran | a job first began after it had expired |
@@ -17,17 +18,20 @@
 | wrong-on-failure | `on_failure` was not called for a dead letter, or without one, or twice without a fault |
 | leftover | a month later, Redis still has something of a set or a job |
 | error | a process or a function has failed, or an event loop has reported an exception |
+
+A repair is the only change of an outcome: a failed member becomes succeeded, with the result of a redriven call.
 """
 
 from __future__ import annotations
 
 import math
 from collections import Counter
+from dataclasses import replace
 from itertools import pairwise
 
 from redbroker import JobSetMember
 from tests.simulation.limits.checker import WAY_S
-from tests.simulation.sets.history import SetCall, SetHistory, Span
+from tests.simulation.sets.history import SeenSet, SetCall, SetHistory, Span
 from tests.simulation.sets.program import ATTEMPTS, QUEUES, DrawnJob, DrawnSet, Program
 from tests.system.faults.verdict import Verdict
 
@@ -90,11 +94,13 @@ class SetChecker:
                 self._report("early-final", call, final_calls[0])
         self._check_listings(drawn_set, jobs)
         for member in seen.listings[0]:
-            self._check_member(member, final_calls[0].began_s)
+            if not self._is_repaired(member, seen.listed[0]):
+                self._check_member(member, final_calls[0].began_s)
+        self._check_repairs(seen)
 
     def _check_listings(self, drawn_set: DrawnSet, jobs: list[DrawnJob]) -> None:
         seen = self._history.sets[drawn_set.number]
-        members = seen.listings[0]
+        members = seen.listings[-1]
         numbers = [member.arguments["number"] for member in members]
         if tuple(numbers[: len(drawn_set.members)]) != drawn_set.members:
             self._report("wrong-members", drawn_set, numbers)
@@ -104,7 +110,7 @@ class SetChecker:
             most = int(sending.began_s < math.inf)
             if not fewest <= numbers.count(job.number) <= most:
                 self._report("wrong-members", job, numbers)
-        if any(listing != members for listing in seen.listings):
+        if any(len(listing) != len(members) for listing in seen.listings):
             self._report("wrong-members", seen.listings)
         [status] = seen.statuses
         counts = Counter({state: getattr(status, state) for state in ENDS})
@@ -113,6 +119,30 @@ class SetChecker:
         cancel_s = seen.cancel.began_s if status.is_cancelled else seen.cancel.ended_s
         if status.is_cancelled != (cancel_s < math.inf):
             self._report("wrong-outcome", status, seen.cancel)
+
+    def _check_repairs(self, seen: SeenSet) -> None:
+        previous = seen.listings[0]
+        for members, listed in zip(seen.listings, seen.listed, strict=True):
+            for earlier, member in zip(previous, members, strict=False):
+                repaired = replace(earlier, state="succeeded", result=member.result, error=None)
+                is_repair = earlier.state == "failed" and member == repaired and self._is_repaired(member, listed)
+                if member != earlier and not is_repair:
+                    self._report("wrong-members", earlier, member)
+                for call in self._list_repairs(member):
+                    is_stored = self._find_stored_s(call) < listed.began_s and not self._may_be_lost(call)
+                    if is_stored and member.state == "failed":
+                        self._report("missed-repair", member, call)
+            previous = members
+
+    def _list_repairs(self, member: JobSetMember) -> list[SetCall]:
+        """Return the calls of a member that have returned after a redrive."""
+        calls = self._list_all_calls(member.function, member.arguments["number"])
+        return [call for call in calls if call.is_redriven and call.outcome == "returned"]
+
+    def _is_repaired(self, member: JobSetMember, listed: Span) -> bool:
+        """Return whether a member is listed with the success of a redriven call that had ended by then."""
+        results = [call.began_s for call in self._list_repairs(member) if call.ended_s <= listed.ended_s]
+        return member.state == "succeeded" and member.result in results and not member.error
 
     def _check_member(self, member: JobSetMember, final_s: float) -> None:
         job = self._program.jobs[member.arguments["number"]]

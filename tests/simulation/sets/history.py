@@ -32,6 +32,7 @@ class SeenSet:
     ids            each id that a block has got, unless that was the id of another set with the same `unique` key
     closing        the end of its block
     listings       what `members()` has yielded in each call of the final job, and at the end of the run
+    listed         when each of the listings was read
     statuses       at the end of the run, of each id that is closed
     final_records  how often its queue has the final job, without redrives
     """
@@ -41,6 +42,7 @@ class SeenSet:
     cancel: Span = field(default_factory=Span)
     is_duplicate: bool = False
     listings: list[list[JobSetMember]] = field(default_factory=list)
+    listed: list[Span] = field(default_factory=list)
     statuses: list[JobSetStatus] = field(default_factory=list)
     final_records: int = 0
 

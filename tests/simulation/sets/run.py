@@ -198,6 +198,7 @@ class SetRun(BaseRun):
                 status = await job_set.status()
                 if status and status.state != "open":
                     seen.statuses.append(status)
+                    seen.listed.append(Span())  # after all else
                     seen.listings.append([member async for member in job_set.members()])
         for function, number in await self._read_jobs("documents"):
             if function == "finish":

@@ -87,7 +87,10 @@ class Scanner:
 
     async def _finish(self, job: Job, number: int) -> None:
         with self._note_call(job, number, self._program.sets[number].final_failures):
-            members = [member async for member in job.set.members()]
+            span = Span()
+            with note_span(span):
+                members = [member async for member in job.set.members()]
+            self._history.sets[number].listed.append(span)
             self._history.sets[number].listings.append(members)
 
     async def _note_failure(self, job: Job, arguments: dict[str, int], error: Exception) -> None:

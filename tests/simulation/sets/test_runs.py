@@ -28,6 +28,7 @@ FAULTS = {
     "the first member is not listed": Planted(
         "wrong-members", "engine/lua/read_set_members.lua", "number = after + 1,", "number = after + 2,"
     ),
+    "a failure stays": Planted("missed-repair", "engine/lua/end_set_member.lua", " or is_repaired", ""),
     "a result is lost": Planted("wrong-outcome", "app/jobs/sets/members.py", '"succeeded", state.value', '"succeeded"'),
     "a retry adds its members again": Planted(
         "ran-twice", "app/jobs/sets/additions.py", "self._adder = adder", "self._adder = __import__('os').urandom(8)"

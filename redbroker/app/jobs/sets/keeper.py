@@ -60,6 +60,8 @@ class SetKeeper:
         if membership is None:
             return "unfinished"
         set_id, token = membership
+        if token == FINAL and is_resent(record.headers):
+            await self._check_late_members(set_id)
         if token == FINAL or is_resent(record.headers):
             return "unfinished"
         store = SetStore(self._sender, set_id, timeout_s=math.inf)
@@ -75,8 +77,9 @@ class SetKeeper:
         if membership is None:
             return
         set_id, token = membership
+        timeout_s = math.inf if is_resent(record.headers) else CALL_TIMEOUT_S  # no check looks at a failed member
         try:
-            await copy_outcome(SetStore(self._sender, set_id, CALL_TIMEOUT_S), self._queue.name, token)
+            await copy_outcome(SetStore(self._sender, set_id, timeout_s), self._queue.name, token)
         except KafkaError as error:
             self._log_error(error)
 
@@ -142,6 +145,13 @@ class SetKeeper:
                     raise
                 await self._check_members(store, "unsent", cancels=True)  # a full Redis must not prevent a cancel
         return await self._check_members(store, "sent", cancels=cancels)
+
+    async def _check_late_members(self, set_id: SetId) -> None:
+        """Check the jobs that redriven members have added to a finished set, which is never due for a check."""
+        try:
+            await self._check_members(SetStore(self._sender, set_id, CALL_TIMEOUT_S), "sent", cancels=False)
+        except KafkaError as error:
+            self._log_error(error)
 
     async def _check_members(self, store: SetStore, selection: Selection, *, cancels: bool) -> bool:
         """End the first members that are gone, or with `cancels` all that can be. Return whether one has ended."""

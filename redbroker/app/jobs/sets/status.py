@@ -23,7 +23,7 @@ class JobSetStatus:
     """The progress of a job set at one moment: `JobSet.status` returns it.
 
     state         open while its creator adds jobs, then running, and finished when its final job is sent
-    total         the number of its members. It grows if members add jobs
+    total         the number of its members. It grows if members add jobs, which redriven ones can do in a finished set
     unfinished    how many of them wait or run. `succeeded`, `failed`, `expired` and `cancelled` count the others
     is_cancelled  whether the whole set was cancelled
     """
@@ -45,7 +45,7 @@ class JobSetMember:
 
     id         the id of the job, for `app.job(id)`
     arguments  those that were passed to `add`, by name
-    state      unfinished, or else succeeded, failed, expired or cancelled. A redrive of the job does not change it
+    state      unfinished, or else succeeded, failed, expired or cancelled. A successful redrive replaces failed
     result     what the function has returned
     error      why the job has failed, or why its result could not be stored
 

@@ -42,6 +42,11 @@ local function store_set(sets, id, set)
   redis.call('HSET', sets, id, table.concat(words, ' '))
 end
 
+-- Returns whether the members of a set can run. In a finished set, those are redriven ones and the jobs that they add.
+local function is_closed(set)
+  return set.state == 'running' or set.state == 'finished'
+end
+
 -- Returns whether the final job of a set is due.
 local function is_complete(set)
   return set.state == 'running' and set.succeeded + set.failed + set.expired + set.cancelled == set.total
