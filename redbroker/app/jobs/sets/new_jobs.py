@@ -45,7 +45,7 @@ class NewSetJob(NamedTuple):
             with_sorted_sets = TagWriter((), allows_others=True).write(arguments, (function,))
         except RefusedValue:
             return self.value
-        # The bytes of the value tell apart what the writer leaves out, such as the names of classes.
+        # The bytes of the value distinguish what the writer leaves out, such as the names of classes.
         return json.dumps([function, with_sorted_sets], sort_keys=True).encode() + bytes(sorted(self.value))
 
     async def encode(self, set_id: SetId, token: str) -> SetMember:
