@@ -19,7 +19,6 @@ BYTES_MAX = 1 << 20
 FRAMES_MAX = 200
 CAUSES_MAX = 10
 MEMBERS_MAX = 100
-PRIMITIVE_TYPES = (bool, int, float, str, type(None))
 
 
 class ClassName(NamedTuple):
@@ -39,7 +38,7 @@ class Failure(NamedTuple):
     classes: tuple[ClassName, ...]
     text: str
     pickled: bytes | None
-    attributes: dict[str, Any]
+    attributes: dict[str, bytes | None]  # pickled one by one, so that one of them cannot spoil the others
     frames: list[Line]
     cause: Failure | None
     context: Failure | None
@@ -48,10 +47,7 @@ class Failure(NamedTuple):
 
 def describe(error: BaseException, depth: int = CAUSES_MAX) -> Failure:
     """Convert an exception in the child to a `Failure`, with its causes and members up to `depth` levels deep."""
-    pickled = None
-    with contextlib.suppress(Exception):
-        pickled = pickle.dumps(error)
-    attributes = {name: value for name, value in vars(error).items() if _is_small_primitive(value)}
+    attributes = {name: _pickle_if_small(value) for name, value in vars(error).items()}
     classes = tuple(_identify_class(base) for base in type(error).__mro__ if issubclass(base, BaseException))
     text = to_string(error)[:BYTES_MAX]
     cause = None
@@ -67,7 +63,7 @@ def describe(error: BaseException, depth: int = CAUSES_MAX) -> Failure:
     return Failure(
         classes=classes,
         text=text,
-        pickled=pickled if pickled and len(pickled) <= BYTES_MAX else None,
+        pickled=_pickle_if_small(error),
         attributes=attributes,
         frames=list_lines(error)[-FRAMES_MAX:],
         cause=cause,
@@ -88,10 +84,13 @@ def rebuild(failure: Failure) -> BaseException:
     return error.with_traceback(build_traceback(failure.frames))
 
 
-def _is_small_primitive(value: Any) -> bool:
-    """Return whether an attribute is a small primitive value, or a list of them, as `__notes__` is."""
-    items = value if type(value) is list else [value]
-    return all(type(item) in PRIMITIVE_TYPES for item in items) and sum(map(sys.getsizeof, items)) <= BYTES_MAX
+def _pickle_if_small(value: Any) -> bytes | None:
+    """Return a value pickled, or None if that fails or needs more than `BYTES_MAX`."""
+    with contextlib.suppress(Exception):
+        pickled = pickle.dumps(value)
+        if len(pickled) <= BYTES_MAX:
+            return pickled
+    return None
 
 
 def _identify_class(error_class: type) -> ClassName:
@@ -127,8 +126,17 @@ def _unpickle(failure: Failure) -> BaseException | None:
     return None
 
 
+def _unpickle_attributes(failure: Failure) -> dict[str, Any]:
+    """Return those attributes of an exception that can be unpickled."""
+    attributes = {}
+    for name, pickled in failure.attributes.items():
+        with contextlib.suppress(Exception):
+            attributes[name] = _Unpickler(io.BytesIO(pickled or b"")).load()
+    return attributes
+
+
 def _build_substitute(failure: Failure) -> BaseException:
-    """Return an exception with the name, message and primitive attributes of one that cannot be unpickled.
+    """Return an exception with the name, message and attributes of one that cannot be unpickled.
 
     The substitute inherits from as many of the original's classes as this process knows and can subclass.
     """
@@ -143,7 +151,7 @@ def _build_substitute(failure: Failure) -> BaseException:
         with contextlib.suppress(Exception):  # a class may forbid subclasses, or need arguments
             error_class = _create_subclass(original_class.module, original_class.name, bases[skipped_count:])
             error = error_class.__new__(error_class, *arguments)
-            vars(error).update(failure.attributes)
+            vars(error).update(_unpickle_attributes(failure))
             error.args = (failure.text,)
             return error
     return Exception(failure.text)

@@ -10,9 +10,10 @@ import socket
 import sys
 from typing import Any
 
-from redbroker.app.calls.processes.failures import PRIMITIVE_TYPES, Failure, describe, rebuild, to_string
+from redbroker.app.calls.processes.failures import Failure, describe, rebuild, to_string
 from redbroker.app.calls.processes.messages import send
 
+PRIMITIVE_TYPES = (bool, int, float, str, type(None))
 DEPTH_MAX = 8
 
 

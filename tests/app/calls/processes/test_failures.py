@@ -94,6 +94,15 @@ async def test_class_and_text_arrive_also_if_pickle_loses_them() -> None:
             assert inner[0] == inner[1]
 
 
+async def test_attributes_arrive_also_if_pickle_loses_their_exception() -> None:
+    def fail(_: Any) -> None:
+        error = Declined("visa", 51)
+        vars(error).update(details={"limits": (3, Path("a"))}, lock=threading.Lock())
+        raise error
+
+    assert vars(await raised_by(fail)) == {"details": {"limits": (3, Path("a"))}}
+
+
 async def test_a_class_that_only_the_child_has_imported_keeps_its_name_and_bases(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
