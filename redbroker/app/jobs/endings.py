@@ -1,7 +1,7 @@
 """Ends a job for good: stores its dead letter and its result, notifies its set, and counts it.
 
 Each job that ends in this process passes `JobEndings.end` before it is acknowledged, except one that succeeds and has
-no headers. If the process dies in between, another one gets the job, and ends it again.
+no `result=`. If the process dies in between, another one gets the job, and ends it again.
 """
 
 from __future__ import annotations

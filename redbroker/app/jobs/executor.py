@@ -21,7 +21,7 @@ from redbroker.base.background import TaskSet
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.engine.shares.delayed import UNIQUE_KEY_BYTES_MAX
-from redbroker.jobs.records import UNTIL_START, is_unique, read_job_id, read_unique_key
+from redbroker.jobs.records import EXPIRES_HEADER, UNIQUE_HEADER, UNTIL_START, read_job_id, read_unique_key
 from redbroker.jobs.repeated import call_with_retries
 
 if TYPE_CHECKING:
@@ -198,8 +198,9 @@ class JobExecutor:
         lent_slots = self.lent_slots
         ON_RESULT_WAIT.set(partial(lent_slots.report, job))
         record = job.record
+        header_names = dict(record.headers) if record.headers else ()  # cheaper than a call for each option
         try:
-            has_expired = record.headers and self._processor.has_expired(job)
+            has_expired = EXPIRES_HEADER in header_names and self._processor.has_expired(job)
             if has_expired:
                 self._outages.note_no_permit(self._processor.find_function(record))
                 if self._limiter is not None:
@@ -214,7 +215,7 @@ class JobExecutor:
                 START_PERMIT.set(permit)
                 process = partial(process, start_by_s=permit.start_by_s)
             # Only a job with a `unique` key can be cancelled here, and that key is in a header.
-            if record.headers and is_unique(record) and not await call_with_retries(partial(self._begin_unique, job)):
+            if UNIQUE_HEADER in header_names and not await call_with_retries(partial(self._begin_unique, job)):
                 await self._processor.endings.end(record, "cancelled")
                 job.finish()
             elif has_expired:
@@ -229,6 +230,7 @@ class JobExecutor:
         except Exception as error:
             self._supervisor.fail(error)
         finally:
+            ON_RESULT_WAIT.set(None)  # otherwise the job and its task keep each other until a garbage collection
             if permit is not None:
                 permit.release()
             jobs = self.jobs

@@ -46,9 +46,16 @@ from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import record_error
 from redbroker.engine.shares.results import UNFINISHED_MS
 from redbroker.jobs.expiry import EXPIRED_RESULT, read_expiry_ms
-from redbroker.jobs.records import parse_function_name, read_job_id, to_state_id, wants_result
+from redbroker.jobs.records import (
+    EXPIRES_HEADER,
+    RESULT_HEADER,
+    SET_HEADER,
+    parse_function_name,
+    read_job_id,
+    to_state_id,
+    wants_result,
+)
 from redbroker.jobs.repeated import call_with_retries
-from redbroker.jobs.set_ids import has_set
 
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
@@ -237,8 +244,9 @@ class JobProcessor:
         """
         # This runs for each job, so the usual path stays in one function.
         record = job.record
+        header_names = dict(record.headers) if record.headers else ()
         attempt = None  # only a job with `result=` stores the state of its attempts
-        if record.headers and wants_result(record):
+        if RESULT_HEADER in header_names:
             attempt = self._create_attempt(job)
         try:
             callee, value = self._decode(record)
@@ -248,7 +256,7 @@ class JobProcessor:
             return
         handler = callee.handler
         handler.check_threads()
-        is_in_set = attempt is not None and has_set(record)
+        is_in_set = attempt is not None and SET_HEADER in header_names
         if is_in_set and not await self._admit_member(job, attempt, callee.retry):
             return
         if attempt is not None and job.attempt > 1 and await self._is_stored_as_expired(record):
@@ -267,7 +275,7 @@ class JobProcessor:
             self._warn_if_cancel_expired(record)
         if job.is_overdue:
             await job.confirm_lock()
-        if record.headers and self.has_expired(job):  # the requests so far may have waited for Redis
+        if EXPIRES_HEADER in header_names and self.has_expired(job):  # the requests so far may have waited for Redis
             await self.expire(job)
             return
         context = None
@@ -320,10 +328,8 @@ class JobProcessor:
             if unstored_reason := find_unstored_reason(encoded_result):
                 self._warn_of_unstored_result(callee, record, unstored_reason)
             await self.endings.end(record, "succeeded", attempt, encoded_result)
-        elif record.headers:
-            await self.endings.end(record, "succeeded")
         else:
-            self._counts.handled += 1  # all that `end` would do for a job without options
+            self._counts.handled += 1  # all that `end` would do for a job without `result=`
         job.finish()
 
     async def _admit_member(self, job: LockedJob, attempt: Attempt | None, retry: Retry) -> bool:
