@@ -36,15 +36,15 @@ def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
     enable_own_loggers()
     instance = host.new_instance(declared.check_queue_names(queues))
     instance.owns_event_loop = True
-    if not declared.has_work:
-        level = logging.INFO if declared.hooks.process else logging.WARNING  # a hook may do the work itself
-        log.log(level, NOTHING_TO_RUN)
 
     async def run_until_ended() -> None:
         with contextlib.ExitStack() as stack:
             # Handle signals only from when the runners start. Until then, a signal interrupts the start.
             instance.on_work = lambda: stack.enter_context(handle_stop_signals(instance.supervisor.ended.set))
             await host.start(instance)
+            if not declared.has_work:
+                level = logging.INFO if declared.hooks.process else logging.WARNING  # a hook may do the work itself
+                log.log(level, NOTHING_TO_RUN)
             if threading.current_thread() is threading.main_thread():
                 gc.collect()
                 # Exempt all existing objects from garbage collection. They are mostly imported code, which lives until
