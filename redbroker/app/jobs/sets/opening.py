@@ -102,6 +102,7 @@ class OpenSet:
         if job_set.is_new:
             await self._start(store)
         else:
+            log.info("No job was added: the set %s has the same creator or unique key.", job_set.id)
             await self._register_if_left_out(store)
 
     async def _close(self) -> None:
