@@ -131,6 +131,26 @@ async def test_it_breaks_no_message_to_the_app_and_never_hits_the_next_job(valke
     assert lengths == {1_000_000}
 
 
+async def test_it_is_not_taken_for_a_value_that_cannot_be_encoded(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("work", retry=ONCE)
+    rows = [{"id": number} for number in range(3_000)]
+    store = queue.function(name="store")(lambda rows: None)
+
+    @queue.function(own_process=True, soft_timeout_s=0.05, timeout_s=20, result=True)
+    def encode(job: Job, as_progress: bool) -> None:
+        while as_progress:
+            job.report_progress(rows)
+        while True:
+            store.signature.encode((rows,), {})
+
+    async with app:
+        for as_progress in (True, False) * 3:
+            sent = await encode.send(as_progress)
+            with pytest.raises(JobError, match="SoftTimeout"):
+                await sent.result()
+
+
 def declare_endless(app: RedBroker, events: list[str]) -> Any:
     @app.queue("work", retry=ONCE).function(own_process=True, soft_timeout_s="4m", timeout_s="5m")
     def convert() -> None:

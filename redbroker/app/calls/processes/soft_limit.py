@@ -23,6 +23,8 @@ from redbroker.app.calls.soft_timeout import SoftTimeout
 
 UNINTERRUPTED_CODE = frozenset({send.__code__, Progress.report.__code__, logging.Handler.handle.__code__})
 """Half a message would break the connection to the app, and log handlers swallow exceptions."""
+UNINTERRUPTED_MODULES = ("redbroker.client.serializers", "redbroker.app.jobs.signature", "redbroker.app.jobs.values")
+"""They encode values, and would take the exception for a fault of the value. None of them waits."""
 
 
 class SoftLimit:
@@ -46,12 +48,13 @@ class SoftLimit:
             self._seconds = None
 
     def _on_signal(self, _: int, frame: FrameType | None) -> None:
-        """Raise SoftTimeout: now, or when the outermost call of `UNINTERRUPTED_CODE` returns."""
+        """Raise SoftTimeout: now, or when the outermost call that must not be interrupted returns."""
         if self._seconds is None or self._has_expired:
             return
         self._has_expired = True
         while frame is not None:
-            if frame.f_code in UNINTERRUPTED_CODE:
+            module = str(frame.f_globals.get("__name__"))
+            if frame.f_code in UNINTERRUPTED_CODE or module.startswith(UNINTERRUPTED_MODULES):
                 self._awaited_frame = frame
             frame = frame.f_back
         if self._awaited_frame is None:
