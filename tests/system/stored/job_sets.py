@@ -10,9 +10,9 @@ from tests.system.stored.apps import KEPT, until
 from tests.system.stored.cluster import WAIT_S
 
 HAS_SETS = find_spec("redbroker.engine.shares.job_sets") is not None
-QUEUE = "scans"
-SLOW_QUEUE = "large-scans"
-STORED_NAMES = (b"{scans:0}:sets", b"{scans:0}:set_members", b"{scans:0}:set_times")
+QUEUE = "books"
+SLOW_QUEUE = "large-books"
+STORED_NAMES = (b"{books:0}:sets", b"{books:0}:set_members", b"{books:0}:set_times")
 """Parts of the keys that `begin` must leave in Redis."""
 RESULTS = {
     "is_new": False,
