@@ -13,9 +13,10 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.timeouts import timeout
 
-log = logging.getLogger(__name__)
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
 CLOSE_INTERVAL_S = 1.0
 CLOSE_TIMEOUT_S = 2.0

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 
-_WITNESS = logging.getLogger(__name__)
+_WITNESS = logging.getLogger("redbroker.witness")
 """It logs nothing, so no user disables it on purpose."""
 
 
