@@ -414,7 +414,8 @@ class QueueRunner(Runner):
     async def is_settled(self) -> bool:
         """Return whether all jobs that are due are finished and acknowledged."""
         ended_before = self._executor.ended_count
-        if self._sets is not None and self._membership.has_joined and await self._sets.check_all_in_test():
+        sets = self._sets if self._membership.has_joined else None
+        if sets is not None and await sets.check_all_in_test(require_redis(self._engine)):
             return False
         if self._jobs.running or not await self.has_started_all():
             return False

@@ -16,7 +16,6 @@ from redbroker.base.error_text import format_error
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.folded_log import Reminders
 from redbroker.base.resent_header import is_resent
-from redbroker.engine.interface import require_redis
 from redbroker.engine.log.log import gather_results
 from redbroker.jobs.set_ids import FINAL, SetId, read_set_header
 from redbroker.jobs.store import JOBS_PER_CALL_MAX
@@ -25,6 +24,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
+    from redbroker.engine import Engine
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.job_sets import MemberStatus, Selection, StoredSet
     from redbroker.jobs.store import QueueStore
@@ -97,9 +97,8 @@ class SetKeeper:
                 log.debug("%s: looking for job sets failed, and is repeated: %s", topic_name, error)
                 await asyncio.sleep(EARLIER_WORKER_S if error.code is ErrorCode.UNSUPPORTED_VERSION else RETRY_S)
 
-    async def check_all_in_test(self) -> bool:
+    async def check_all_in_test(self, engine: Engine) -> bool:
         """Check each running set now, because the clock of a test stands still. Return whether a member has ended."""
-        engine = require_redis(self._sender.engine)
         has_changed = False
         for topic in filter(None, map(engine.topics.get, self._queue.topics)):
             for job_set in await engine.job_sets.load_first(topic, TEST_SETS_MAX):
