@@ -214,6 +214,9 @@ class LimitChecker:
     def _check_rows(self) -> None:
         held_since_s = math.inf
         for now_s, row in self._history.rows:
+            if row["running"] is None and self._is_disturbed(now_s):  # while Redis restarts, a row has no numbers
+                held_since_s = math.inf
+                continue
             calls = [call for call in self._history.calls if call.began_s <= now_s + WAY_S]
             running_count = sum(now_s < call.ended_s + WAY_S for call in calls)
             if row["running"] <= running_count or self._is_disturbed(now_s):
