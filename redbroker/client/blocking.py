@@ -32,7 +32,8 @@ from redbroker.client.consumer.consumer import Consumer as AsyncConsumer
 from redbroker.client.consumer.work import Work as AsyncWork
 from redbroker.client.consumer.work import WorkLoop
 from redbroker.client.forks import after_fork, check_fork
-from redbroker.client.loop_thread import Call, ClientClosed, Portal, SharedLoop
+from redbroker.client.loop_call import LoopCall
+from redbroker.client.loop_thread import ClientClosed, Portal, SharedLoop, run_call
 from redbroker.client.producer.producer import Producer as AsyncProducer
 from redbroker.client.producer.transactions import Transaction as AsyncTransaction
 from redbroker.client.types import ConsumerRecord, Sent
@@ -89,7 +90,7 @@ class Blocking:
         args, settings = self._arguments
         self._client: Any = self.async_class(*args, **settings)
         self._portal: Portal | None = None
-        self._calls: set[Call] = set()
+        self._calls: set[LoopCall[Any]] = set()
 
     def open(self: Self) -> Self:
         """Connect and return this client, where `with` cannot be used. Call `close` afterwards.
@@ -101,7 +102,7 @@ class Blocking:
             raise RuntimeError("This client is open already.")
         portal = LOOP.acquire()
         try:
-            Call(portal, self._client.__aenter__).wait()
+            run_call(portal.create_call(self._client.__aenter__))
         except BaseException:
             LOOP.release()
             raise
@@ -126,7 +127,7 @@ class Blocking:
                 call.cancel()
         error_type = None if error is None else type(error)
         try:
-            Call(portal, functools.partial(self._client.__aexit__, error_type, error, None)).wait()
+            run_call(portal.create_call(functools.partial(self._client.__aexit__, error_type, error, None)))
         finally:
             LOOP.release()
 
@@ -159,13 +160,13 @@ class Blocking:
             result = method(*args, **kwargs)
             return await result if inspect.isawaitable(result) else result
 
-        call = Call(portal, work, cancelled_message=f"This {client_name} was closed by another thread.")
+        call = portal.create_call(work)
         self._calls.add(call)
         try:
             # Another thread may have closed the client before this call was in `_calls`, and so has not cancelled it.
             if self._portal is None and self.cancels_calls:
                 call.cancel()
-            return call.wait()
+            return run_call(call, client_name)
         finally:
             self._calls.discard(call)
 

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import inspect
 import sys
 import threading
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
 from typing import Any
 
-import anyio
+from redbroker.client.loop_call import LoopCall
 
 
 class ClientClosed(RuntimeError):
@@ -43,8 +42,7 @@ class Portal:
 
         Raises RuntimeError if the loop is closed, or if the caller runs in that loop.
         """
-        if threading.get_ident() == self._thread_id:
-            raise RuntimeError("This call would block the event loop in which it runs. Fix: use another thread.")
+        self._check_other_thread()
 
         async def call() -> Any:
             result = function(*args)
@@ -56,6 +54,15 @@ class Portal:
         except RuntimeError:  # the event loop is closed
             coroutine.close()
             raise
+
+    def create_call(self, work: Callable[[], Awaitable[Any]]) -> LoopCall[Any]:
+        """Return a call for `run_call`. Raises RuntimeError if the caller runs in the event loop."""
+        self._check_other_thread()
+        return LoopCall(self._loop, work)
+
+    def _check_other_thread(self) -> None:
+        if threading.get_ident() == self._thread_id:
+            raise RuntimeError("This call would block the event loop in which it runs. Fix: use another thread.")
 
     def close(self) -> None:
         """End the event loop and its thread."""
@@ -94,47 +101,20 @@ class SharedLoop:
                 self._portal = None
 
 
-class Call:
-    """A call in the event loop that any thread can cancel, even before it has started."""
+def run_call(call: LoopCall[Any], client_name: str = "client") -> Any:
+    """Start a call, block until it ends, and return its result.
 
-    def __init__(self, portal: Portal, work: Callable[[], Awaitable[Any]], cancelled_message: str = "") -> None:
-        self._portal = portal
-        self._work = work
-        self._cancelled_message = cancelled_message
-        self._scope: anyio.CancelScope | None = None
-        self._cancelled = False
-        self._done = False
-
-    def wait(self) -> Any:
-        """Run the call in the event loop, block until it ends, and return its result.
-
-        Raises `ClientClosed` if another thread calls `cancel`. If the wait is interrupted, as by Ctrl-C, the call is
-        cancelled.
-        """
-        try:
-            return self._portal.start_task_soon(self._run).result()
-        except BaseException:
-            self.cancel()
-            raise
-
-    async def _run(self) -> Any:
-        """Await the work in a scope that `cancel` can end. Raises `ClientClosed` if it was cancelled."""
-        try:
-            with anyio.CancelScope() as self._scope:
-                if not self._cancelled:
-                    return await self._work()
-        finally:
-            self._done = True
-        # Reached only after a cancellation: the work was skipped, or the scope has swallowed the CancelledError.
-        raise ClientClosed(self._cancelled_message)
-
-    def cancel(self) -> None:
-        """Cancel the call, unless it is done."""
-        self._cancelled = True
-        if not self._done:
-            with contextlib.suppress(RuntimeError):  # the event loop has ended, and the call with it
-                self._portal.start_task_soon(self._cancel_scope)
-
-    def _cancel_scope(self) -> None:
-        if self._scope is not None:
-            self._scope.cancel()
+    Raises `ClientClosed` if another thread cancels it. If the wait is interrupted, as by Ctrl-C, it is cancelled.
+    """
+    try:
+        call.start()
+        call.wait()
+    except BaseException:
+        call.cancel()
+        raise
+    try:
+        return call.take_result()
+    except CancelledError:
+        if call.is_cancelled:
+            raise ClientClosed(f"This {client_name} was closed by another thread.") from None
+        raise

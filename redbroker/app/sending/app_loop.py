@@ -16,8 +16,8 @@ import threading
 import time
 import weakref
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from concurrent.futures import CancelledError, Future
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
 from typing import Any, Literal, Protocol, TypeVar
 
@@ -26,6 +26,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.python_internals import forget_pool_thread
 from redbroker.client import blocking
 from redbroker.client.forks import after_fork, check_fork
+from redbroker.client.loop_call import LoopCall
 from redbroker.engine.startup import is_temporary
 
 T = TypeVar("T")
@@ -42,8 +43,8 @@ STOP_POLL_S = 0.005
 CANCEL_S = 5.0
 """How long an app that stops waits for cancelled calls."""
 
-AROUND_BLOCKING_CALL: contextvars.ContextVar[Callable[[], AbstractContextManager[None]]] = contextvars.ContextVar(
-    "redbroker_around_blocking_call", default=nullcontext
+AROUND_BLOCKING_CALL = contextvars.ContextVar[Callable[[], AbstractContextManager[None]] | None](
+    "redbroker_around_blocking_call", default=None
 )
 """Encloses each `AppLoop.run`, in the caller's thread. With it, a handler with `inbox=` stores its sends there."""
 RUN_TEST_JOBS = contextvars.ContextVar[Callable[[Future[Any]], None] | None]("redbroker_run_test_jobs", default=None)
@@ -151,12 +152,13 @@ class AppLoop:
         self.claimed_loop: asyncio.AbstractEventLoop | None = None
         """The event loop of the app, also while the app starts and stops."""
         self._loop_thread_id = 0  # of `claimed_loop`. With gevent, each greenlet has a number of its own
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._claimed_by: Literal["app", "thread"] | None = None  # "thread": it only sends, in `self.thread`
         self._closing = False  # the sending thread stops, so that the whole app can start
         self._opening = False  # the sending thread tries to start
         self._running_calls = TaskSet()
-        self._unfinished_count = 0  # calls that a stop waits for, also those that have not begun to run
+        self._unfinished_calls: set[LoopCall[Any]] = set()  # a stop waits for them, also if they have not begun
         self._start_failure_count = 0
         self._start_error: BaseException | None = None
 
@@ -180,7 +182,7 @@ class AppLoop:
         """
         check_fork()
         while True:
-            with self._changed:
+            with self._lock:
                 if self._claimed_by is None:
                     self._claimed_by = "thread" if for_thread else "app"
                     self._closing = False
@@ -194,7 +196,7 @@ class AppLoop:
 
     def mark_started(self) -> None:
         """Begin to accept calls in the claimed event loop, and wake the threads that wait for that."""
-        with self._changed:
+        with self._lock:
             self.loop = self.claimed_loop
             self._changed.notify_all()
 
@@ -203,10 +205,10 @@ class AppLoop:
 
         Calls that only read are not waited for. Return the seconds that are left of `timeout_s`.
         """
-        with self._changed:
+        with self._lock:
             self.loop = None
         deadline_s = time.monotonic() + timeout_s
-        while self._unfinished_count and time.monotonic() < deadline_s:  # noqa: ASYNC110 - threads change it
+        while self._unfinished_calls and time.monotonic() < deadline_s:  # noqa: ASYNC110 - threads change it
             await asyncio.sleep(STOP_POLL_S)
         return max(0.0, deadline_s - time.monotonic())
 
@@ -221,7 +223,7 @@ class AppLoop:
 
     def mark_stopped(self) -> None:
         """Give up the claim on the event loop, because the app has stopped or could not start. Wake waiting threads."""
-        with self._changed:
+        with self._lock:
             self.loop = None
             self.claimed_loop = None
             self._claimed_by = None
@@ -244,14 +246,33 @@ class AppLoop:
         around_blocking_call = AROUND_BLOCKING_CALL.get()
         while True:
             try:
+                if around_blocking_call is None:
+                    return self._run_once(work, only_reads, needs_jobs)
                 with around_blocking_call():
-                    result, begun = self._submit_when_running(work, only_reads=only_reads)
-                    if needs_jobs and (run_test_jobs := RUN_TEST_JOBS.get()):
-                        run_test_jobs(result)
-                    return self._wait_for_result(result, begun)
+                    return self._run_once(work, only_reads, needs_jobs)
             except StoppedError:
                 if not only_reads:
                     raise
+
+    def _run_once(self, work: Callable[[], Coroutine[Any, Any, T]], only_reads: bool, needs_jobs: bool) -> T:
+        """Block until a call ends. Cancel it if it does not begin within `BLOCKED_S`, or if the wait is interrupted."""
+        run_test_jobs = RUN_TEST_JOBS.get() if needs_jobs else None
+        ended: Future[None] | None = Future() if run_test_jobs else None
+        with self._lock:
+            loop = self.loop
+            if loop is None or self._closing or threading.get_ident() == self._loop_thread_id:
+                loop = self._wait_until_running()
+            call = self._submit(loop, work, only_reads, ended)
+        try:
+            if run_test_jobs and ended:
+                run_test_jobs(ended)
+            while not call.wait(BLOCKED_S):
+                if not call.has_begun:
+                    raise RuntimeError(BLOCKED)
+        except BaseException:
+            call.cancel()
+            raise
+        return call.take_result()
 
     async def run_async(self, work: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a call in the event loop of the app, and return its result. Any event loop can await this.
@@ -260,45 +281,47 @@ class AppLoop:
         that loop does not begin the call within `BLOCKED_S`.
         """
         check_fork()
-        with self._changed:
+        with self._lock:
             if self.claimed_loop not in (None, asyncio.get_running_loop()):
                 if self.loop is None:
                     raise RuntimeError(NOT_RUNNING)
-                result, begun = self._submit(self.loop, work, only_reads=False)
+                ended: Future[None] = Future()
+                call = self._submit(self.loop, work, only_reads=False, ended=ended)
             else:
-                result = None  # the app runs in this event loop, or not at all: call `work` directly
-        if result is None:
+                call = None  # the app runs in this event loop, or not at all: call `work` directly
+        if call is None:
             return await work()
-
-        def cancel_unless_begun() -> None:
-            if not begun.is_set():
-                result.cancel()
-
-        timer = asyncio.get_running_loop().call_later(BLOCKED_S, cancel_unless_begun)
+        waiter = asyncio.wrap_future(ended)
         try:
-            return await asyncio.wrap_future(result)
-        except asyncio.CancelledError:
-            task = asyncio.current_task()
-            if begun.is_set() or (task is not None and task.cancelling()):
-                raise
-            raise RuntimeError(BLOCKED) from None  # the timer has cancelled it
-        finally:
-            timer.cancel()
+            while not waiter.done():
+                await asyncio.wait([waiter], timeout=BLOCKED_S)
+                if not call.has_begun and not waiter.done():
+                    raise RuntimeError(BLOCKED)
+        except BaseException:
+            call.cancel()
+            waiter.cancel()
+            raise
+        try:
+            return call.take_result()
+        except CancelledError:
+            raise asyncio.CancelledError from None
 
     def _submit(
-        self, loop: asyncio.AbstractEventLoop, work: Callable[[], Coroutine[Any, Any, T]], *, only_reads: bool
-    ) -> tuple[Future[T], threading.Event]:
-        """Schedule a call in `loop`. Return the future of its result, and an event that is set when it begins to run.
+        self,
+        loop: asyncio.AbstractEventLoop,
+        work: Callable[[], Coroutine[Any, Any, T]],
+        only_reads: bool,
+        ended: Future[None] | None,
+    ) -> LoopCall[T]:
+        """Schedule a call in `loop`, and return it. A caller that cannot block passes `ended`, which is set at its end.
 
-        The caller must hold the lock of `_changed`. Raises RuntimeError if `loop` does not run.
+        The caller must hold `_lock`. Raises RuntimeError if `loop` does not run.
         """
         if not loop.is_running():
             raise RuntimeError(LOOP_NOT_RUNNING)
-        begun = threading.Event()
 
-        async def call() -> T:
-            begun.set()
-            task = asyncio.current_task()
+        async def run_until_stopped() -> T:
+            task = asyncio.current_task(loop)
             assert task is not None
             self._running_calls.add(task)
             try:
@@ -312,64 +335,55 @@ class AppLoop:
             finally:
                 self._running_calls.discard(task)
 
-        result = asyncio.run_coroutine_threadsafe(call(), loop)
-        if not only_reads:
-            self._unfinished_count += 1
-            result.add_done_callback(self._on_call_finished)
-        return result, begun
+        def mark_finished(call: LoopCall[T]) -> None:
+            self._unfinished_calls.discard(call)
+            if ended is not None and ended.set_running_or_notify_cancel():
+                ended.set_result(None)
 
-    def _on_call_finished(self, _: Future[Any]) -> None:
-        with self._changed:
-            self._unfinished_count -= 1
-
-    def _wait_for_result(self, result: Future[T], begun: threading.Event) -> T:
-        """Block until a call ends. Cancel it if it does not begin within `BLOCKED_S`, or if the wait is interrupted."""
+        call = LoopCall(loop, run_until_stopped, mark_finished)
         try:
-            if not begun.wait(BLOCKED_S) and not result.done():
-                raise RuntimeError(BLOCKED)
-            return result.result()
+            if not only_reads:
+                self._unfinished_calls.add(call)
+            call.start()
         except BaseException:
-            result.cancel()
+            self._unfinished_calls.discard(call)
             raise
+        return call
 
-    def _submit_when_running(
-        self, work: Callable[[], Coroutine[Any, Any, T]], *, only_reads: bool
-    ) -> tuple[Future[T], threading.Event]:
-        """Block until the app runs, then schedule the call. If nothing is starting the app, start it in a thread.
+    def _wait_until_running(self) -> asyncio.AbstractEventLoop:
+        """Block until the app runs, and return its event loop. If nothing is starting the app, start it in a thread.
 
-        Return the future of the result, and an event that is set when the call begins. Raises the error of a failed
-        start if it is permanent, or if starts have failed for `patience_s`. Raises RuntimeError if it is called in the
-        app's own event loop, which it would block.
+        The caller must hold `_lock`. Raises the error of a failed start if it is permanent, or if starts have failed
+        for `patience_s`. Raises RuntimeError if it is called in the app's own event loop, which it would block.
         """
         began_s = time.monotonic()
         error = None
         patience_s = PATIENCE_S if self._patience_s is None else self._patience_s
-        with self._changed:
-            if (
-                threading.get_ident() == self._loop_thread_id
-                and self.claimed_loop is not None
-                and self.claimed_loop.is_running()
-            ):
-                raise RuntimeError(
-                    "This call would block the event loop of the app. Fix: `await` the call, without `.blocking`."
+        if (
+            threading.get_ident() == self._loop_thread_id
+            and self.claimed_loop is not None
+            and self.claimed_loop.is_running()
+        ):
+            raise RuntimeError(
+                "This call would block the event loop of the app. Fix: `await` the call, without `.blocking`."
+            )
+        seen_failure_count = self._start_failure_count
+        while self.loop is None or self._closing:
+            waited_s = time.monotonic() - began_s
+            if self._start_failure_count > seen_failure_count:
+                seen_failure_count = self._start_failure_count
+                error = self._start_error
+            if error is not None and (waited_s >= patience_s or not is_temporary(error)):
+                raise error.with_traceback(None)
+            if waited_s >= max(START_S, patience_s):
+                raise KafkaError(
+                    ErrorCode.REQUEST_TIMED_OUT, f"The app has not started within {waited_s:.0f} s. See its log."
                 )
-            seen_failure_count = self._start_failure_count
-            while self.loop is None or self._closing:
-                waited_s = time.monotonic() - began_s
-                if self._start_failure_count > seen_failure_count:
-                    seen_failure_count = self._start_failure_count
-                    error = self._start_error
-                if error is not None and (waited_s >= patience_s or not is_temporary(error)):
-                    raise error.with_traceback(None)
-                if waited_s >= max(START_S, patience_s):
-                    raise KafkaError(
-                        ErrorCode.REQUEST_TIMED_OUT, f"The app has not started within {waited_s:.0f} s. See its log."
-                    )
-                is_start_underway = self._closing or self._claimed_by or self._opening
-                if not is_start_underway:
-                    self._start_in_thread()
-                self._changed.wait(START_POLL_S)
-            return self._submit(self.loop, work, only_reads=only_reads)
+            is_start_underway = self._closing or self._claimed_by or self._opening
+            if not is_start_underway:
+                self._start_in_thread()
+            self._changed.wait(START_POLL_S)
+        return self.loop
 
     def _start_in_thread(self) -> None:
         """Begin an attempt to start the app in the sending thread, and return at once."""
@@ -382,7 +396,7 @@ class AppLoop:
 
     def _on_start_attempt_done(self, attempt: Future[None]) -> None:
         """Note the error of an attempt to start in the sending thread, if it has one, and wake the waiting calls."""
-        with self._changed:
+        with self._lock:
             self._opening = False
             error = None if attempt.cancelled() else attempt.exception()
             # `RunningError` is no failure: the app was started elsewhere meanwhile, and the calls can use it.

@@ -1,0 +1,103 @@
+"""Runs an async function in the event loop of another thread.
+
+`asyncio.run_coroutine_threadsafe` does that, too, but its two linked futures cost as much as a round trip to Redis.
+Here, the caller waits for one lock, and is woken once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import CancelledError
+from typing import Generic, TypeVar
+
+T = TypeVar("T")
+
+
+class LoopCall(Generic[T]):
+    """One call of `work` in `loop`, with the context variables of its caller. Any thread can cancel it, at any time.
+
+    `on_done` is called with this object in `loop`, however the call has ended.
+    """
+
+    __slots__ = ("_error", "_loop", "_on_done", "_result", "_task", "_unfinished", "_work", "has_begun", "is_cancelled")
+
+    _result: T
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        work: Callable[[], Awaitable[T]],
+        on_done: Callable[[LoopCall[T]], object] | None = None,
+    ) -> None:
+        self.has_begun = False
+        self.is_cancelled = False
+        self._loop = loop
+        self._work = work
+        self._on_done = on_done
+        self._task: asyncio.Task[None] | None = None
+        self._error: BaseException | None = None
+        self._unfinished = threading.Lock()
+        self._unfinished.acquire()
+
+    # --- called by other threads ---------------------------------------------------------------------------------
+
+    def start(self) -> None:
+        """Schedule the call, and return at once. Raises RuntimeError if the event loop is closed."""
+        self._loop.call_soon_threadsafe(self._create_task)
+
+    def wait(self, timeout_s: float = -1) -> bool:
+        """Block until the call has ended, or for `timeout_s`, and return whether it has. It returns True only once."""
+        return self._unfinished.acquire(True, timeout_s)
+
+    def take_result(self) -> T:
+        """Return the result of the call that has ended, or raise its error: CancelledError if it was cancelled."""
+        if self._error is None:
+            return self._result
+        try:
+            raise self._error
+        finally:
+            self._error = None  # its traceback refers to this object, and such a cycle would keep the arguments alive
+
+    def cancel(self) -> None:
+        """Cancel the call, unless it has ended. If it has not begun, it never does."""
+        self.is_cancelled = True
+        task = self._task
+        if task is not None:
+            with contextlib.suppress(RuntimeError):  # the event loop has ended, and the call with it
+                self._loop.call_soon_threadsafe(task.cancel)
+
+    # --- in the event loop ---------------------------------------------------------------------------------------
+
+    def _create_task(self) -> None:
+        task = self._loop.create_task(self._run())
+        if not self.has_begun:  # otherwise the event loop starts its tasks eagerly
+            task.add_done_callback(self._end_unbegun)
+
+    async def _run(self) -> None:
+        self.has_begun = True
+        self._task = asyncio.current_task(self._loop)
+        assert self._task is not None
+        self._task.remove_done_callback(self._end_unbegun)  # it would need another iteration of the event loop
+        try:
+            if self.is_cancelled:
+                raise CancelledError
+            self._result = await self._work()
+        except asyncio.CancelledError:
+            self._error = CancelledError()
+        except BaseException as error:
+            self._error = error
+        self._end()
+
+    def _end_unbegun(self, _task: asyncio.Task[None]) -> None:
+        """End a call whose task was cancelled before its first step, as when the event loop ends."""
+        self._error = CancelledError()
+        self._end()
+
+    def _end(self) -> None:
+        self._task = None
+        if self._on_done is not None:
+            self._on_done(self)
+        self._unfinished.release()

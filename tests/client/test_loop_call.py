@@ -1,0 +1,87 @@
+"""A call in the event loop of another thread ends once, whenever it is cancelled."""
+
+import asyncio
+import contextvars
+import gc
+import weakref
+from concurrent.futures import CancelledError
+
+import pytest
+
+from redbroker.client.loop_call import LoopCall
+
+TENANT = contextvars.ContextVar("tenant")
+
+
+async def run_iterations(count):
+    for _ in range(count):
+        await asyncio.sleep(0)
+
+
+async def test_returns_result_with_context_of_caller():
+    async def read_tenant():
+        return TENANT.get()
+
+    def call_from_thread(loop):
+        TENANT.set("shop")
+        call = LoopCall(loop, read_tenant)
+        call.start()
+        assert call.wait(10)
+        return call.take_result()
+
+    assert await asyncio.to_thread(call_from_thread, asyncio.get_running_loop()) == "shop"
+
+
+@pytest.mark.parametrize("iterations", range(4))
+async def test_cancelled_call_ends_once_and_does_not_begin_later(iterations):
+    begun = []
+    ended = []
+
+    async def wait_forever():
+        begun.append(True)
+        await asyncio.Event().wait()
+
+    call = LoopCall(asyncio.get_running_loop(), wait_forever, ended.append)
+    call.start()
+    await run_iterations(iterations)
+    begun_before = list(begun)
+    assert not call.wait(0)
+    call.cancel()
+    await run_iterations(5)
+    assert begun == begun_before
+    assert ended == [call]
+    assert call.wait(0)
+    with pytest.raises(CancelledError):
+        call.take_result()
+
+
+async def test_call_ends_if_its_task_is_cancelled_before_its_first_step():
+    earlier_tasks = asyncio.all_tasks()
+    call = LoopCall(asyncio.get_running_loop(), asyncio.Event().wait)
+    call.start()
+    await run_iterations(1)
+    [task] = asyncio.all_tasks() - earlier_tasks
+    task.cancel()
+    await run_iterations(3)
+    assert not call.has_begun
+    assert call.wait(0)
+    with pytest.raises(CancelledError):
+        call.take_result()
+
+
+async def test_failed_call_is_freed_without_the_garbage_collector():
+    async def fail():
+        raise LookupError
+
+    work = weakref.ref(fail)
+    call = LoopCall(asyncio.get_running_loop(), fail)
+    gc.disable()
+    try:
+        call.start()
+        await run_iterations(3)
+        with pytest.raises(LookupError):
+            call.take_result()
+        del call, fail
+        assert work() is None
+    finally:
+        gc.enable()
