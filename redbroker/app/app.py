@@ -15,6 +15,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from datetime import datetime
+from importlib import import_module
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Unpack, overload
 
@@ -41,24 +42,26 @@ from redbroker.app.topics.declared import TopicOf, get_topic_name
 from redbroker.app.topics.own_topics import WORK_TOPIC_CONFIGS
 from redbroker.app.values.encoding import Encoding
 from redbroker.base.durations import Duration, to_ms
+from redbroker.base.late_module import LateModule
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.types import Sent
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.jobs.records import list_priority_topics
 from redbroker.settings.config import SettingsError
-from redbroker.streams.run.query import Query
-from redbroker.streams.state.values.query_types import QueryTypes
 
 if TYPE_CHECKING:
     from prometheus_client import CollectorRegistry
     from typing_extensions import TypeForm
 
+    from redbroker.app.declarations import streams
     from redbroker.app.outbox.inbox import Inbox
     from redbroker.app.outbox.outbox import Outbox
     from redbroker.app.testing.app_test import AppTest
     from redbroker.client.keywords import AppSettings
     from redbroker.schemas.schema import Schema
     from redbroker.settings.kafka_configs.values import ConfigValue
+else:
+    streams = LateModule("redbroker.app.declarations.streams")
 
 __all__ = ["RedBroker", "TypedTopic"]
 
@@ -110,7 +113,7 @@ class RedBroker(StreamSources, EarlierAttributes):
     queues: dict[str, Queue[Any]]
 
     def __init__(self, storage: str | Connection | None = None, **settings: Unpack[AppSettings]) -> None:
-        from redbroker.app.hosting.host import Host  # a module that only names `RedBroker` needs no runners
+        from redbroker.app.hosting.host import Host  # a module that only names `RedBroker` needs no clients
 
         wrap_logging()
         config, connection, is_shared = configure_client(AppConfig, storage, None, settings)
@@ -121,7 +124,8 @@ class RedBroker(StreamSources, EarlierAttributes):
         self._sender = self._host.declared.sender
         self.topics = self._declared.topics
         self.queues = self._declared.queues
-        self.topology = self._declared.topology
+        if config.application_id is not None:
+            import_module("redbroker.app.declarations.streams")  # otherwise the first query would block a running app
 
     @property
     def connection(self) -> Connection:
@@ -410,7 +414,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         self._declared.hooks.process.append(Hook(hook))
         return hook
 
-    def query(self, store: str, *, key: Any = None, value: Any = None) -> Query:
+    def query(self, store: str, *, key: Any = None, value: Any = None) -> streams.Query:
         """Return a reader for a store of the app's streams. Any process with the same `application_id` can use it.
 
         key, value   the types as which it returns keys and values, such as a dataclass. Without them, a process that
@@ -423,8 +427,8 @@ class RedBroker(StreamSources, EarlierAttributes):
         """
         if self._declared.config.application_id is None:
             raise SettingsError('A query needs the name of an app. Fix: RedBroker(…, application_id="fraud").')
-        types = QueryTypes(self.topology.types, key, value)
-        return Query(self._host.stores, store, types=types, calls=self._host.calls)
+        types = streams.QueryTypes(self.topology.types, key, value)
+        return streams.Query(self._host.stores, store, types=types, calls=self._host.calls)
 
     # --- sending -------------------------------------------------------------------------------------------------
 

@@ -15,6 +15,7 @@ from collections.abc import Container, Iterable, Iterator
 from typing import Any, NamedTuple
 
 from redbroker.app.earlier_attributes import ATTRIBUTES
+from redbroker.base.late_module import LateModule
 
 MODULES = ("redbroker", "redbroker.blocking", "redbroker.pytest_plugin")
 FUNCTIONS = {"processing": "redbroker.client.tracing"}
@@ -225,6 +226,8 @@ def _members(cls: type) -> Iterator[tuple[str, Any]]:
             for name, value in vars(base).items():
                 if isinstance(value, property):
                     found[name] = Field(_text(value.fget.__annotations__.get("return")), base.__module__)
+                elif isinstance(value, functools.cached_property):
+                    found[name] = Field(_text(value.func.__annotations__.get("return")), base.__module__)
                 elif callable(value) or isinstance(value, classmethod | staticmethod):
                     found[name] = value
     internal = INTERNAL.get(cls.__name__, "").split()
@@ -261,7 +264,7 @@ def _signature(value: Any, *, bound: bool = False) -> str:
 
 def _text(annotation: Any) -> str:
     """An annotation without the parameters of our own generic types, which only type checkers use."""
-    text = getattr(annotation, "__forward_arg__", annotation)
+    text = getattr(annotation, "__forward_arg__", annotation).removeprefix("streams.")
     parameters = r"\[[^][]*\]"
     for _ in range(3):  # they can have parameters of their own
         parameters = rf"\[(?:[^][]|{parameters})*\]"
@@ -286,4 +289,8 @@ def _imports(module: str) -> dict[str, str]:
     """The names that a module imports, also those for type checkers only."""
     tree = ast.parse(inspect.getsource(sys.modules[module]))
     imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
-    return {each.name: node.module or "" for node in imports for each in node.names}
+    homes = {each.name: node.module or "" for node in imports for each in node.names}
+    for name, value in vars(sys.modules[module]).items():
+        if isinstance(value, LateModule):
+            homes = _imports(importlib.import_module(f"{homes[name]}.{name}").__name__) | homes
+    return homes

@@ -6,7 +6,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
 from contextlib import AbstractAsyncContextManager, nullcontext
-from typing import Any
+from typing import Any, ClassVar, Literal
 
 from redbroker.app.calls.supervisor import Supervisor
 from redbroker.app.calls.threads import Threads
@@ -23,6 +23,8 @@ class Runner(ABC):
     `member` is the runner's consumer, if it has one. The runner enters it as a context manager for as long as it runs.
     """
 
+    kind: ClassVar[Literal["subscription", "queue", "outbox", "streams"]]
+    """Tells the runners apart. `isinstance` would need their classes, and an app imports only those that it runs."""
     name = "The app"
     """Begins its log lines, as in "Queue mails"."""
     lag_keys = ("lag_records", "lag_s")

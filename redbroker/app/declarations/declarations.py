@@ -11,7 +11,6 @@ from redbroker.app.values.encoding import as_bytes, cached_serializer, encode_pa
 from redbroker.base.client_names import UNNAMED
 from redbroker.client.errors import UndeclaredTypeError
 from redbroker.settings.config import SettingsError
-from redbroker.streams.declare.topology import Topology
 from redbroker.streams.state.values.own_types import Types
 
 if TYPE_CHECKING:
@@ -23,6 +22,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.queue import Queue
     from redbroker.app.jobs.sent_job import SentJob
     from redbroker.app.sending.app_loop import AppLoop
+    from redbroker.streams.declare.topology import Topology
     from redbroker.streams.state.values.serdes import Serde
 
 
@@ -50,8 +50,23 @@ class Declarations:
         self.databases: list[Any] = []  # the `Database` of each inbox and of the outbox
         self.create_database_probe: Callable[[], DatabaseProbe | None] = lambda: None  # for all of `databases`
         self.hooks = Hooks()
-        self.topology = Topology(types=Types(cached_serializer))
+        self._types = Types(cached_serializer)
+        self._topology: Topology | None = None
         self.sender = Sender(app, config, calls, topics=self.topics, queues=self.queues, to_bytes=self.to_bytes)
+
+    @property
+    def topology(self) -> Topology:
+        """The graph of the streams. Its first use imports their modules, so ask `has_streams` first."""
+        if self._topology is None:
+            from redbroker.streams.declare.topology import Topology
+
+            self._topology = Topology(types=self._types)
+        return self._topology
+
+    @property
+    def has_streams(self) -> bool:
+        """Whether a stream or a table is declared."""
+        return self._topology is not None and bool(self._topology.nodes)
 
     def add_topic(self, topic: TypedTopic[Any, Any]) -> None:
         """Add a topic, also while the app runs. Raises ValueError if its name is declared already."""
@@ -62,7 +77,7 @@ class Declarations:
             raise ValueError(f"Topic {name!r} is declared twice. Fix: declare it once, and use {lookup}.")
         self.sender.schemas.add(name, topic.schemas)
         self.topics[name] = topic
-        self.topology.types.declare(*topic.types)
+        self._types.declare(*topic.types)
 
     def add_subscription(self, subscription: Subscription) -> None:
         """Add a subscription. Raises RuntimeError if the app runs, or ValueError if its group has one for the topic."""
@@ -97,7 +112,7 @@ class Declarations:
     def has_work(self) -> bool:
         """Whether the app has a handler, a job function, a schedule, a stream or an outbox."""
         has_jobs = any(queue.workers or queue.schedules for queue in self.queues.values())
-        return bool(has_jobs or self.subscriptions or self.topology.nodes or self.relay)
+        return bool(has_jobs or self.subscriptions or self.has_streams or self.relay)
 
     def check_queue_names(self, names: Collection[str] | None, *others: Declarations) -> Collection[str] | None:
         """Check the argument `queues` of `run` and `test`, and return it. A single string becomes a list.
@@ -142,7 +157,7 @@ class Declarations:
         If the topic declares no type for its values, they are written as plain JSON that other apps can read.
         """
         typed_topic = self.topics.get(topic)
-        result_serde = self.topology.types.output
+        result_serde = self._types.output
         if typed_topic is None:
             return undeclared_serdes(result_serde)
         key_serde, value_serde = typed_topic.serdes

@@ -17,7 +17,7 @@ def check_names(declared: Declarations, running_queues: Collection[str]) -> None
 
     A group may have the name of the stream application as long as they read different topics.
     """
-    application_id = declared.config.application_id if declared.topology.nodes else None
+    application_id = declared.config.application_id if declared.has_streams else None
     if application_id in running_queues:
         raise ValueError(_describe_collision("A queue and the stream application", application_id))
     for subscription in declared.subscriptions:

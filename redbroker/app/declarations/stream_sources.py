@@ -5,29 +5,22 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from datetime import datetime
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypedDict, Unpack, overload
 
 from typing_extensions import TypeVar
 
 from redbroker.app.declarations.typed_topic import TypedTopic
-from redbroker.app.streams.failures import check_failures
 from redbroker.base.durations import Span
+from redbroker.base.late_module import LateModule
 from redbroker.engine.metadata.topic import check_topic_argument
-from redbroker.streams.declare.flow import add_source
-from redbroker.streams.declare.global_table import GlobalTable
-from redbroker.streams.declare.stream import Stream
-from redbroker.streams.declare.table import Table, add_table, add_versioned_table
-from redbroker.streams.declare.topology import Topology
-from redbroker.streams.plan.durations import parse_duration_ms
-from redbroker.streams.plan.nodes import OnFailure, build_topology_error
-from redbroker.streams.state.values.encodings import detect_encoding
-from redbroker.streams.state.values.passed_on import adapt_to_passed_on
-from redbroker.streams.state.values.stored_fields import add_class_check
 
 if TYPE_CHECKING:
+    from redbroker.app.declarations import streams
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.settings.kafka_configs.values import ConfigValue
-    from redbroker.streams.state.values.serdes import Serde
+else:
+    streams = LateModule("redbroker.app.declarations.streams")
 
 
 Key = TypeVar("Key", default=str)
@@ -39,7 +32,7 @@ class StreamOptions(TypedDict, total=False):
 
     timestamp: Callable[[Any], int | datetime] | None
     partitions: int | None
-    on_failure: OnFailure | None
+    on_failure: streams.OnFailure | None
     dlq: str | None
 
 
@@ -60,7 +53,6 @@ class StreamSources(ABC):
     """The methods of `RedBroker` that declare streams and tables. `RedBroker` sets the fields that they use."""
 
     topics: dict[str, TypedTopic[Any, Any]]
-    topology: Topology
     _declared: Declarations
 
     @abstractmethod
@@ -72,11 +64,11 @@ class StreamSources(ABC):
     @overload
     def stream(
         self, topic: str, *, key: type[Key] = ..., value: type[Value] = ..., **options: Unpack[StreamOptions]
-    ) -> Stream[Key, Value]: ...
+    ) -> streams.Stream[Key, Value]: ...
     @overload
     def stream(
         self, topic: str, *, key: Any = ..., value: Any = ..., **options: Unpack[StreamOptions]
-    ) -> Stream[Any, Any]: ...
+    ) -> streams.Stream[Any, Any]: ...
     def stream(
         self,
         topic: str,
@@ -85,9 +77,9 @@ class StreamSources(ABC):
         value: Any = Any,
         timestamp: Callable[[Any], int | datetime] | None = None,
         partitions: int | None = None,
-        on_failure: OnFailure | None = None,
+        on_failure: streams.OnFailure | None = None,
         dlq: str | None = None,
-    ) -> Stream[Any, Any]:
+    ) -> streams.Stream[Any, Any]:
         """Return the records of a topic as a stream, for `filter`, `group_by`, joins and more.
 
         key, value  their types, unless the topic is declared already. Default: string keys, and JSON or string values
@@ -112,11 +104,11 @@ class StreamSources(ABC):
     @overload
     def table(
         self, topic: str, *, key: type[Key] = ..., value: type[Value] = ..., **options: Unpack[TableOptions]
-    ) -> Table[Key, Value]: ...
+    ) -> streams.Table[Key, Value]: ...
     @overload
     def table(
         self, topic: str, *, key: Any = ..., value: Any = ..., **options: Unpack[TableOptions]
-    ) -> Table[Any, Any]: ...
+    ) -> streams.Table[Any, Any]: ...
     def table(
         self,
         topic: str,
@@ -126,11 +118,11 @@ class StreamSources(ABC):
         store: str | None = None,
         timestamp: Callable[[Any], int | datetime] | None = None,
         partitions: int | None = None,
-        on_failure: OnFailure | None = None,
+        on_failure: streams.OnFailure | None = None,
         dlq: str | None = None,
         ttl: Span | None = None,
         history: Span | None = None,
-    ) -> Table[Any, Any]:
+    ) -> streams.Table[Any, Any]:
         """Return the latest value of each key of a topic, for joins, `filter`, `group_by` and more.
 
         A record whose value is None deletes its key. If the topic does not exist, it is created as a compacted one.
@@ -149,7 +141,7 @@ class StreamSources(ABC):
 
         users = app.table("users")
         """
-        history_ms = None if history is None else parse_duration_ms("history", history)
+        history_ms = None if history is None else streams.parse_duration_ms("history", history)
         records = self._declare_source(
             topic,
             key=key,
@@ -165,19 +157,19 @@ class StreamSources(ABC):
         if self.topics[topic].has_own_keys:
             records = records.repartition(name=f"{store or topic}-keys")
         if history_ms is None:
-            return add_table(records, store or topic, ttl=ttl)
+            return streams.add_table(records, store or topic, ttl=ttl)
         if ttl is not None:
-            raise build_topology_error("ttl= and history= cannot be combined. Fix: remove one of them")
-        return add_versioned_table(records, store or topic, history_ms)
+            raise streams.build_topology_error("ttl= and history= cannot be combined. Fix: remove one of them")
+        return streams.add_versioned_table(records, store or topic, history_ms)
 
     @overload
     def global_table(
         self, topic: str, *, key: type[Key] = ..., value: type[Value] = ..., **options: Unpack[GlobalTableOptions]
-    ) -> GlobalTable[Key, Value]: ...
+    ) -> streams.GlobalTable[Key, Value]: ...
     @overload
     def global_table(
         self, topic: str, *, key: Any = ..., value: Any = ..., **options: Unpack[GlobalTableOptions]
-    ) -> GlobalTable[Any, Any]: ...
+    ) -> streams.GlobalTable[Any, Any]: ...
     def global_table(
         self,
         topic: str,
@@ -187,9 +179,9 @@ class StreamSources(ABC):
         store: str | None = None,
         timestamp: Callable[[Any], int | datetime] | None = None,
         partitions: int | None = None,
-        on_failure: OnFailure | None = None,
+        on_failure: streams.OnFailure | None = None,
         dlq: str | None = None,
-    ) -> GlobalTable[Any, Any]:
+    ) -> streams.GlobalTable[Any, Any]:
         """Return a table that streams can join with any key, not only their own.
 
         It has the latest value of each key of a topic. If the topic does not exist, it is created as a compacted one.
@@ -215,8 +207,8 @@ class StreamSources(ABC):
             is_table=True,
             is_global=True,
         )
-        add_table(records, store or topic)
-        return GlobalTable(topic, store or topic)
+        streams.add_table(records, store or topic)
+        return streams.GlobalTable(topic, store or topic)
 
     def _declare_source(
         self,
@@ -226,54 +218,35 @@ class StreamSources(ABC):
         value: Any,
         partitions: int | None,
         timestamp: Callable[[Any], int | datetime] | None,
-        on_failure: OnFailure | None,
+        on_failure: streams.OnFailure | None,
         dlq: str | None,
         is_table: bool = False,
         is_global: bool = False,
         history_ms: int | None = None,
-    ) -> Stream[Any, Any]:
+    ) -> streams.Stream[Any, Any]:
         """Return the records of a topic as a stream. Declare the topic and its source node, unless they exist."""
-        # Import these modules now, so that the start need not. Apps without streams never load them.
-        from redbroker.app.streams import runner, topics  # noqa: F401
-
         check_topic_argument("topic", topic)
-        failure_policy = check_failures(topic, on_failure, dlq)
+        failure_policy = streams.check_failures(topic, on_failure, dlq)
         if topic not in self.topics:
             configs = {"cleanup.policy": "compact"} if is_table else None
             if configs is not None and history_ms:  # an app that has lag, or is reset, still needs the earlier rows
                 configs["min.compaction.lag.ms"] = str(history_ms)
             new_topic = self.topic(topic, key=key, value=value, partitions=partitions, configs=configs)
             new_topic._has_declared_configs = False
-        typed_topic = self.topics[topic]
-        source = self.topology.sources.get(topic)
-        if source is not None:
-            source.add_second_reader(is_table, is_global, timestamp=timestamp, on_failure=on_failure, dlq=dlq)
-        else:
-            key_serde, value_serde = typed_topic.serdes
-            add_source(
-                self._declared, topic, key_serde, value_serde, name=topic, timestamp=timestamp, is_table=is_table
-            )
-            source = self.topology.sources[topic]
-            source.on_failure = failure_policy
-            source.dlq = dlq
-            source.is_global = is_global
-        key_serde, value_serde = self._choose_state_serdes(typed_topic)
-        # With a custom key encoding, a key has other bytes in the state than in the topic, so it hashes to another
-        # partition. `rekeyed` makes the stream repartition before it uses state.
-        return Stream(self._declared, source.node, key_serde, value_serde, rekeyed=typed_topic.has_own_keys)
+        return streams.read_topic(
+            self._declared,
+            topic,
+            timestamp=timestamp,
+            on_failure=on_failure,
+            failure_policy=failure_policy,
+            dlq=dlq,
+            is_table=is_table,
+            is_global=is_global,
+        )
 
-    def _choose_state_serdes(self, topic: TypedTopic[Any, Any]) -> tuple[Serde, Serde]:
-        """Return how stores and internal topics encode the keys and the values that come from this topic."""
-        key_serde, value_serde = topic.state_serdes
-        if detect_encoding(key_serde) == "json":
-            key_serde = add_class_check(key_serde, f"key of {topic.name}")
-        if topic.is_untyped:
-            value_serde = self.topology.types.value
-        elif topic.value_type not in (str, bytes, dict, list):
-            value_serde = add_class_check(value_serde, f"value of {topic.name}")
-        if topic.value_type not in (str, bytes):
-            value_serde = adapt_to_passed_on(value_serde)
-        return key_serde, value_serde
+    @cached_property
+    def topology(self) -> streams.Topology:
+        return self._declared.topology
 
     @property
     def application_id(self) -> str:

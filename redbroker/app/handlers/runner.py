@@ -82,6 +82,8 @@ class SubscriptionRunner(Runner, RebalanceListener):
     restart_positions  shared with its restarts: where to begin if the group has no committed offset, or has lost it
     """
 
+    kind = "subscription"
+
     def __init__(
         self,
         subscription: Subscription,

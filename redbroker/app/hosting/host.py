@@ -13,12 +13,11 @@ from redbroker.app.streams.distant_stores import DistantStores
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.client.connection import Connection
 from redbroker.engine.interface import require_redis
-from redbroker.streams.declare.topology import find_plan
-from redbroker.streams.run.query import StoreReads, Stores
 
 if TYPE_CHECKING:
     from redbroker.app.config import AppConfig
     from redbroker.streams.plan.plan import Plan
+    from redbroker.streams.run.query import StoreReads, Stores
     from redbroker.streams.state.description import Application
 
 
@@ -118,6 +117,9 @@ class Host:
         return self._get_stores()
 
     def _get_stores(self) -> Stores:
+        from redbroker.streams.declare.topology import find_plan
+        from redbroker.streams.run.query import Stores
+
         engine = require_redis(self.connection.engine)
         if self._stores is None or self._stores.engine is not engine:
             declared = self.declared
@@ -127,7 +129,9 @@ class Host:
 
     def _follow_deployment(self, stored: Application) -> Plan:
         """Return the plan for queries: a new one if this process only sends, and otherwise that of its start."""
-        if self.declared.topology.nodes and self.instance.only_sends:
+        from redbroker.streams.declare.topology import find_plan
+
+        if self.declared.has_streams and self.instance.only_sends:
             from redbroker.app.streams.topics import follow_deployment
 
             follow_deployment(self.declared.topology, stored)

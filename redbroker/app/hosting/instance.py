@@ -14,7 +14,8 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Coroutine
-from functools import partial
+from functools import cached_property, partial
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, cast
 
 from redbroker.app.calls.django_connections import SHARED_CONNECTIONS, uses_django
@@ -24,17 +25,12 @@ from redbroker.app.declarations.name_collisions import check_names
 from redbroker.app.declarations.result_keys import check_result_keys
 from redbroker.app.declarations.typed_topic import DRAIN_S
 from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
-from redbroker.app.handlers.runner import SubscriptionRunner
 from redbroker.app.hosting.disabled_loggers import enable_own_loggers
 from redbroker.app.hosting.restarts import RestartableRunner, wait_for_positions
 from redbroker.app.hosting.service_counters import ServiceCounters
 from redbroker.app.hosting.stalls import StallWatch
 from redbroker.app.hosting.storage_outage import StorageOutage
 from redbroker.app.hosting.waiting_health import describe_waiting_runners
-from redbroker.app.jobs.lending.lent_slots import Demand
-from redbroker.app.jobs.own_process import OwnProcesses
-from redbroker.app.jobs.runner import QueueRunner
-from redbroker.app.outbox.relay import Relay
 from redbroker.app.sending.late_start import LateStart, is_server_process
 from redbroker.app.topics.creation import AppTopics
 from redbroker.base.background import cancel_and_wait
@@ -49,12 +45,14 @@ from redbroker.engine.interface import require_redis
 from redbroker.engine.startup import OnOutage, wait_for_storage
 from redbroker.engine.storage_url import format_storage_name, is_embedded, is_kafka
 from redbroker.settings.config import NotGivenNumber, Settings, SettingsError
-from redbroker.streams.declare.topology import find_plan
 
 if TYPE_CHECKING:
     from redbroker.app.calls.runner import Runner
     from redbroker.app.declarations.declarations import Declarations
+    from redbroker.app.handlers.runner import SubscriptionRunner
     from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.jobs.own_process import OwnProcesses
+    from redbroker.app.jobs.runner import QueueRunner
     from redbroker.app.jobs.worker import Worker
     from redbroker.app.streams.runner import StreamRunner
     from redbroker.client.connection import Connection
@@ -101,7 +99,6 @@ class Instance:
         self._is_shared = is_shared
         self._only_queues = only_queues
         self.owns_event_loop = False  # true in `app.run()`
-        self._processes = OwnProcesses(declared.hooks, declared.sender)
         self._stack: contextlib.AsyncExitStack | None = None
         self.supervisor = Supervisor()
         self._restartable_runners: list[RestartableRunner] = []
@@ -151,19 +148,17 @@ class Instance:
     @property
     def handlers(self) -> list[SubscriptionRunner]:
         """The runners of the subscriptions."""
-        return [runner for runner in self.runners if isinstance(runner, SubscriptionRunner)]
+        return [cast("SubscriptionRunner", runner) for runner in self.runners if runner.kind == "subscription"]
 
     @property
     def jobs(self) -> list[QueueRunner]:
         """The runners of the queues."""
-        return [runner for runner in self.runners if isinstance(runner, QueueRunner)]
+        return [cast("QueueRunner", runner) for runner in self.runners if runner.kind == "queue"]
 
     @property
     def streams(self) -> StreamRunner | None:
         """The runner of the streams; None if the app has none, or does not run them."""
-        if not self._restartable_runners or not self._declared.topology.nodes or isinstance(self.runners[-1], Relay):
-            return None
-        return cast("StreamRunner", self.runners[-1])  # without an import: only apps with streams load its module
+        return next((cast("StreamRunner", runner) for runner in self.runners if runner.kind == "streams"), None)
 
     def forked(self) -> contextlib.AbstractAsyncContextManager[None]:
         """Return a context manager within which the template process exists, if a job function has `own_process=True`.
@@ -171,6 +166,8 @@ class Instance:
         The template is a copy of this process, from which the child processes for jobs are forked later. `start` enters
         this context itself. A caller enters it earlier if the fork must happen before it starts a thread.
         """
+        if not self._workers:
+            return contextlib.nullcontext()
         return self._processes.fork_template(self._workers)
 
     async def start(self, *, only_sends: bool, for_thread: bool) -> None:
@@ -190,9 +187,10 @@ class Instance:
         enable_own_loggers()
         async with contextlib.AsyncExitStack() as stack:
             stack.callback(sender.calls.mark_stopped)
-            if declared.topology.nodes and is_kafka(settings.storage_url) and not self.under_test:
+            if declared.has_streams and is_kafka(settings.storage_url) and not self.under_test:
                 raise SettingsError(NO_STREAMS)
             if not only_sends:
+                self._import_runners()
                 stack.push_async_callback(SHARED_CONNECTIONS.close_all)
                 check_names(declared, running_queues=[options.topic.name for options, _ in self._workers])
             if not (only_sends or self.under_test):
@@ -263,7 +261,7 @@ class Instance:
                 self._supervise(SHARED_CONNECTIONS.keep_closing_old(), "Django's connections are not closed")
             for clean_inbox in declared.inbox_cleaners:
                 self._supervise(clean_inbox(), "The inbox deletes no rows until the app restarts")
-        if self._processes.template is not None:
+        if self._workers and self._processes.template is not None:
             self._supervise(self._processes.template.watch(), "The app stops")
 
     async def stop_runners(self) -> None:
@@ -277,7 +275,7 @@ class Instance:
         states: dict[Runner, dict[str, Any]] = {}
         for restartable in self._restartable_runners:
             runner = restartable.runner
-            if isinstance(runner, Relay):  # it counts its backlog also while it is stalled, and counts no reruns
+            if runner.kind == "outbox":  # it counts its backlog also while it is stalled, and counts no reruns
                 states[runner] = {**runner.health(), "stalls": [stall._asdict() for stall in restartable.watch.stalls]}
             else:
                 states[runner] = restartable.health()
@@ -300,7 +298,7 @@ class Instance:
             queues = [options.name for options, _ in self._workers]
             health |= describe_waiting_runners(self._declared, queues, round(time.monotonic() - self._started_s, 1))
         for runner, state in states.items():
-            if isinstance(runner, Relay):
+            if runner.kind == "outbox":
                 health["outbox"] = state
         return health
 
@@ -323,6 +321,13 @@ class Instance:
             if self._only_queues is None or queue.name in self._only_queues:
                 workers += [(queue.options, worker) for worker in queue.workers]
         return workers
+
+    @cached_property
+    def _processes(self) -> OwnProcesses:
+        """The child processes of jobs. Only an instance with `_workers` uses them."""
+        from redbroker.app.jobs.own_process import OwnProcesses
+
+        return OwnProcesses(self._declared.hooks, self._sender)
 
     async def _prepare(
         self, stack: contextlib.AsyncExitStack, settings: Settings, on_outage: OnOutage | None = None
@@ -380,7 +385,8 @@ class Instance:
     def _start_work(self, stack: contextlib.AsyncExitStack) -> None:
         """Start the runners, unless the instance only sends, and log what it works on. `stack` stops them."""
         if not self.only_sends:
-            stack.push_async_callback(self._processes.end_children)
+            if self._workers:
+                stack.push_async_callback(self._processes.end_children)
             stack.push_async_callback(self.stop_runners)
             self.start_runners()
             stack.push_async_callback(wait_for_positions, self._restartable_runners)
@@ -462,6 +468,18 @@ class Instance:
 
     # --- steps of each start and stop ----------------------------------------------------------------------------
 
+    def _import_runners(self) -> None:
+        """Import the runners of the handlers and jobs that this instance has. A process that only sends needs none.
+
+        An import blocks the event loop, so call this before the first connection and its timeouts. Streams and the
+        outbox import their runners when they are declared.
+        """
+        if self._declared.subscriptions:
+            import_module("redbroker.app.handlers.runner")
+        if self._workers:
+            import_module("redbroker.app.jobs.runner")
+            import_module("redbroker.app.jobs.own_process")
+
     def _check_types(self) -> None:
         """Check the types of the topics that the app reads: see `TypedTopic.check_types`."""
         declared = self._declared
@@ -496,14 +514,14 @@ class Instance:
         """
         declared = self._declared
         engine = self.connection.engine
-        if declared.topology.nodes:
+        if declared.has_streams:
             from redbroker.app.streams.topics import create_joined_topics, prepare
 
             await create_joined_topics(require_redis(engine), declared.topology, declared.topics)
         await self.topics.create()
         for queue in declared.queues.values():
             await queue.create()
-        if declared.topology.nodes:
+        if declared.has_streams:
             await prepare(require_redis(engine), declared.application_id, declared.topology, only_sends=only_sends)
 
     async def _recreate_stream_topics(self) -> Application:
@@ -519,6 +537,8 @@ class Instance:
         consumer_settings = declared.config.explicit_settings_for(ConsumerConfig)
         factories: list[Callable[[], Runner]] = []
         for subscription in declared.subscriptions:
+            from redbroker.app.handlers.runner import SubscriptionRunner
+
             make_runner = partial(
                 SubscriptionRunner,
                 subscription,
@@ -531,24 +551,13 @@ class Instance:
                 create_database_probe=declared.create_database_probe,
             )
             factories.append(make_runner)
-        demands = defaultdict[str, Demand](Demand)
-        for queue, worker in self._workers:
-            make_queue_runner = partial(
-                QueueRunner,
-                queue,
-                worker,
-                instance=self,
-                sender=sender,
-                hooks=declared.hooks.job,
-                processes=self._processes,
-                demands=demands,
-                create_database_probe=declared.create_database_probe,
-            )
-            factories.append(make_queue_runner)
+        if self._workers:
+            factories += self._list_queue_runner_factories()
         if declared.relay is not None:
             factories.append(declared.relay)
-        if declared.topology.nodes:
+        if declared.has_streams:
             from redbroker.app.streams.runner import StreamRunner
+            from redbroker.streams.declare.topology import find_plan
 
             factories.append(
                 lambda: StreamRunner(
@@ -562,6 +571,28 @@ class Instance:
                     create_topics=self._recreate_stream_topics,
                 )
             )
+        return factories
+
+    def _list_queue_runner_factories(self) -> list[Callable[[], Runner]]:
+        """Return a function for each worker of a queue, which creates its runner."""
+        from redbroker.app.jobs.lending.lent_slots import Demand
+        from redbroker.app.jobs.runner import QueueRunner
+
+        factories: list[Callable[[], Runner]] = []
+        demands = defaultdict[str, Demand](Demand)
+        for queue, worker in self._workers:
+            make_queue_runner = partial(
+                QueueRunner,
+                queue,
+                worker,
+                instance=self,
+                sender=self._sender,
+                hooks=self._declared.hooks.job,
+                processes=self._processes,
+                demands=demands,
+                create_database_probe=self._declared.create_database_probe,
+            )
+            factories.append(make_queue_runner)
         return factories
 
     def _supervise(self, work: Coroutine[Any, Any, None], failure_message: str) -> None:

@@ -6,10 +6,9 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import Callable, Collection
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.handler import LATE_CALLS_MAX
-from redbroker.app.calls.runner import Runner
 from redbroker.app.calls.threads import Threads
 from redbroker.app.hosting.stalls import OBSERVE_S, StallWatch
 from redbroker.app.hosting.storage_outage import StorageOutage
@@ -18,6 +17,9 @@ from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import LoggedTracebacks, format_error
 from redbroker.base.progress import RERUN_CAUSES, DueStep, RerunCause
 from redbroker.base.tracebacks import release_frames
+
+if TYPE_CHECKING:
+    from redbroker.app.calls.runner import Runner
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 

@@ -8,15 +8,14 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, cast
 
 from redbroker.app.calls.labels import build_own_label
-from redbroker.app.handlers.runner import SubscriptionRunner
-from redbroker.app.jobs.runner import QueueRunner
-from redbroker.app.outbox.relay import Relay
 from redbroker.engine.groups.service_reporter import Counters
 from redbroker.engine.groups.service_reports import Flow, OutboxState
 
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Counts
     from redbroker.app.calls.runner import Runner
+    from redbroker.app.handlers.runner import SubscriptionRunner
+    from redbroker.app.jobs.runner import QueueRunner
     from redbroker.app.sending.sender import Sender
     from redbroker.app.streams.runner import StreamRunner
     from redbroker.client.producer.producer import Producer
@@ -44,7 +43,7 @@ class ServiceCounters:
             records[Flow(topic)] += count
         outbox = None
         for runner in self._runners:
-            if isinstance(runner, Relay):
+            if runner.kind == "outbox":
                 outbox = self._read_outbox(runner)
                 continue
             for flow, count in _count_records(runner):
@@ -52,7 +51,7 @@ class ServiceCounters:
         process = build_own_label(self._service, handler="").process
         return Counters(self._service, "sdk", process, records, outbox)
 
-    def _read_outbox(self, relay: Relay) -> OutboxState:
+    def _read_outbox(self, relay: Runner) -> OutboxState:
         health = relay.health()
         outbox = OutboxState(health["waiting"], health["failed"], round(health["oldest_s"], 1))
         if health["state"] != "unreachable":
@@ -66,15 +65,17 @@ class ServiceCounters:
 
 def _count_records(runner: Runner) -> Iterator[tuple[Flow, int]]:
     """Yield what a runner reads, and what it is declared to write, even if it has had no record yet."""
-    if isinstance(runner, SubscriptionRunner):
+    if runner.kind == "subscription":
+        runner = cast("SubscriptionRunner", runner)
         subscription = runner.subscription
         yield Flow(subscription.topic.name, subscription.group, subscription.dlq or ""), _count_finished(runner.counts)
         if subscription.options["to"]:
             yield Flow(subscription.options["to"]), 0  # the producer counts them
-    elif isinstance(runner, QueueRunner):
+    elif runner.kind == "queue":
+        runner = cast("QueueRunner", runner)
         yield Flow(runner.queue.name, group=runner.queue.name), _count_finished(runner._chain.counts)
     else:
-        yield from cast("StreamRunner", runner).count_records()  # only apps with streams import its module
+        yield from cast("StreamRunner", runner).count_records()
 
 
 def _count_finished(counts: Counts) -> int:

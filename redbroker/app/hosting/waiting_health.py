@@ -23,7 +23,7 @@ def describe_waiting_runners(declared: Declarations, queues: Iterable[str], wait
     return {
         "subscriptions": subscriptions,
         "queues": [_describe_queue(queue, waited_s) for queue in queues],
-        "streams": _describe_streams(declared.application_id, waited_s) if declared.topology.nodes else None,
+        "streams": _describe_streams(declared.application_id, waited_s) if declared.has_streams else None,
     }
 
 

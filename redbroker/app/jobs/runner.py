@@ -69,6 +69,7 @@ ALREADY_DUE = 0
 class QueueRunner(Runner):
     """Runs the worker of one queue until it is cancelled or fails."""
 
+    kind = "queue"
     lag_keys = ("waiting", "oldest_waiting_s")
 
     def __init__(

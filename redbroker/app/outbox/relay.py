@@ -73,6 +73,7 @@ class Relay(Runner):
     With `poll_ms`, it reads an empty table at this interval. With None, it sleeps where the database can wake it.
     """
 
+    kind = "outbox"
     name = "The outbox"
 
     def __init__(

@@ -89,6 +89,7 @@ class StreamRunner(Runner, RebalanceListener):
     tasks   the tasks that are open, by the name of their subtopology and their partition
     """
 
+    kind = "streams"
     failure_message = "The streams failed and process no more records"
 
     def __init__(

@@ -393,7 +393,8 @@ class AppTest:
         host = self._host
         declared = host.declared
         run_command = self._server.command
-        declaration_counts = len(declared.subscriptions), len(declared.topology.nodes)
+        node_count = len(declared.topology.nodes) if declared.has_streams else 0
+        declaration_counts = len(declared.subscriptions), node_count
         fingerprint = host.connection.settings, self.clock.now_ms(), *declared.topics, declaration_counts
         for key, ttl_ms, dump in host.test_snapshots.get(fingerprint, ()):
             run_command("RESTORE", key, ttl_ms, dump, "REPLACE")
