@@ -13,7 +13,7 @@ whose first key has the same hash slot run in the order in which they were sent.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
@@ -87,11 +87,15 @@ class Storage(Protocol):
         *,
         once: bool = False,
         fail_fast: bool = False,
+        on_done: Callable[[PendingReply], object] | None = None,
     ) -> PendingReply:
         """Run a script on the master of `keys[0]`: all of it, or nothing.
 
         After a lost connection the script is sent again and may run twice. With `once` it is never sent again: the call
         fails with REQUEST_TIMED_OUT if it is unknown whether the script has run. `fail_fast`: see `call`.
+
+        `on_done` is added as a callback to the future, and is for a caller that expects no other calls soon. On an idle
+        connection, neither the write nor this callback then waits for the next iteration of the event loop.
         """
 
     def flush(self, slot: int) -> None:

@@ -4,6 +4,9 @@ All batches that arrive for a partition in one iteration of the event loop share
 cost: reading the state of the partition, checking the replication id, and publishing the new log end. No batch waits
 longer than this iteration.
 
+If batches come one after another, there is nothing to share. So after a batch that was the only one from its arrival to
+its reply, the next one is sent at once.
+
 Calls are pipelined. During a failover, a call may fail and the next one succeed. The batches of the next one then come
 out of order, although their producer sent them in order. They are sent again when all earlier calls have ended:
 
@@ -95,6 +98,12 @@ class PendingBatches:
             ]
         return self._results
 
+    def first_result(self) -> Appended | KafkaError:
+        """Return the result of the first batch."""
+        if self.offsets:
+            return Appended(self.offsets[0], self.log_start_offset, self.leader_epoch, False)  # no duplicate
+        return self.results()[0]
+
     def set_all_stored(self, offsets: list[int], log_start_offset: int, leader_epoch: int) -> None:
         """Record that all batches are stored, with these first offsets, and call `done`."""
         self.offsets = offsets
@@ -125,7 +134,7 @@ class PendingBatches:
 
         When the new group has its result, that result is also set for the batch in this group.
         """
-        return PendingBatches([self.batches[index]], lambda retried: self.set_result(index, retried.results()[0]))
+        return PendingBatches([self.batches[index]], lambda retried: self.set_result(index, retried.first_result()))
 
     def _call_done(self) -> None:
         """Call the `done` callback. An exception from it goes to the exception handler of the event loop."""
@@ -144,47 +153,55 @@ class AppendCall:
     `NOTE_TIME`, or empty.
     """
 
-    __slots__ = ("copies", "count", "groups", "nbytes", "once", "partition", "sent_s", "timeout_ms", "transaction")
+    __slots__ = ("batches", "copies", "groups", "once", "partition", "sent_s", "timeout_ms", "transaction")
 
-    def __init__(self, partition: Partition, copies: int, once: bool, transaction: bytes, timeout_ms: int = 0) -> None:
+    def __init__(
+        self,
+        partition: Partition,
+        copies: int,
+        once: bool,
+        transaction: bytes,
+        groups: list[PendingBatches],
+        timeout_ms: int,
+    ) -> None:
         self.partition = partition
         self.copies = copies
         self.once = once
         self.timeout_ms = timeout_ms
         self.transaction = transaction
-        self.groups: list[PendingBatches] = []
-        self.count = 0  # of the batches in all groups
-        self.nbytes = 0
+        self.groups = groups
+        self.batches: list[Buffer] = []  # of all groups
+        for group in groups:
+            self.batches += group.batches
         self.sent_s = 0.0  # when the call was first sent; 0.0 before that
-
-    def add(self, group: PendingBatches) -> None:
-        """Add batches at the end."""
-        self.groups.append(group)
-        self.count += len(group.batches)
-        self.nbytes += sum(map(len, group.batches))
 
     def with_groups(self, groups: list[PendingBatches]) -> AppendCall:
         """Return a copy of this call that has other batches."""
-        call = AppendCall(self.partition, self.copies, self.once, self.transaction, self.timeout_ms)
+        call = AppendCall(self.partition, self.copies, self.once, self.transaction, groups, self.timeout_ms)
         call.sent_s = self.sent_s
-        for group in groups:
-            call.add(group)
         return call
 
     def split(self) -> Iterator[AppendCall]:
         """Yield calls that are not too large for one script. A group of batches is never split."""
-        if self.count <= CALL_BATCHES_MAX and self.nbytes <= CALL_BYTES_MAX:
+        if len(self.batches) <= CALL_BATCHES_MAX and sum(map(len, self.batches)) <= CALL_BYTES_MAX:
             yield self
             return
-        part = self.with_groups([])
+        groups: list[PendingBatches] = []
+        batch_count = 0
+        nbytes = 0
         for group in self.groups:
-            too_many = part.count + len(group.batches) > CALL_BATCHES_MAX
-            too_large = part.nbytes + sum(map(len, group.batches)) > CALL_BYTES_MAX
-            if part.groups and (too_many or too_large):
-                yield part
-                part = self.with_groups([])
-            part.add(group)
-        yield part
+            group_bytes = sum(map(len, group.batches))
+            too_many = batch_count + len(group.batches) > CALL_BATCHES_MAX
+            too_large = nbytes + group_bytes > CALL_BYTES_MAX
+            if groups and (too_many or too_large):
+                yield self.with_groups(groups)
+                groups = []
+                batch_count = 0
+                nbytes = 0
+            groups.append(group)
+            batch_count += len(group.batches)
+            nbytes += group_bytes
+        yield self.with_groups(groups)
 
     def fail(self, error: KafkaError) -> None:
         """End all batches that have no result yet with this error."""
@@ -226,6 +243,9 @@ class Appends:
         self._worker_gone_until_s = 0.0
         self._script = script("append")
         self._collected: dict[tuple[Partition, int, bool, bytes], AppendCall] = {}
+        self._pending_call_count = 0  # of all partitions
+        self._submit_count = 0  # since no call was pending or collected
+        self._is_quiet = False  # whether the last batches were alone, and have their results
         self._opening: dict[Partition, Opening] = {}
         self._out_of_order: dict[Partition, dict[int, AppendCall]] = {}  # to be sent again, by call number
         self._loop = asyncio.get_running_loop()
@@ -237,23 +257,30 @@ class Appends:
     def submit(
         self, partition: Partition, group: PendingBatches, copies: int, timeout_ms: int, transaction: bytes = b""
     ) -> None:
-        """Collect batches, to be appended in the next iteration of the event loop.
+        """Append batches in the next iteration of the event loop, or at once if they will probably stay alone.
 
         `copies` is how many copies of the log must have the batches, or 0 to wait only for the master.
 
         Either all batches of the group have a producer id, or none has. Batches without one are sent to Redis only
         once, because a duplicate could not be detected.
         """
+        once = group.batches[0][PRODUCER_ID] == NO_PRODUCER
+        self._submit_count += 1
+        if self._is_quiet:
+            self._is_quiet = False
+            if not transaction:  # its batches share a write with its other commands
+                self._send(AppendCall(partition, copies, once, transaction, [group], timeout_ms), is_alone=True)
+                return
         if not self._collected:
             self._loop.call_soon(self._flush)
-        once = group.batches[0][PRODUCER_ID] == NO_PRODUCER
         # All batches of a producer have the same key, which keeps their order.
         key = (partition, copies, once, transaction)
         call = self._collected.get(key)
         if call is None:
-            call = AppendCall(partition, copies, once, transaction)
-            self._collected[key] = call
-        call.add(group)
+            self._collected[key] = AppendCall(partition, copies, once, transaction, [group], timeout_ms)
+            return
+        call.groups.append(group)
+        call.batches += group.batches
         if timeout_ms > call.timeout_ms:
             call.timeout_ms = timeout_ms
 
@@ -357,9 +384,12 @@ class Appends:
         for slot in {call.partition.slot for call in collected.values()}:
             self._storage.flush(slot)
 
-    def _send(self, call: AppendCall, *, opened: bool = False, retried_number: int | None = None) -> None:
+    def _send(
+        self, call: AppendCall, *, is_alone: bool = False, opened: bool = False, retried_number: int | None = None
+    ) -> None:
         """Send a call to Redis, or queue it while the log of its partition is being created.
 
+        `is_alone` is True if no other call is expected in this iteration of the event loop.
         `opened` is True if the call was queued while the log was being created, and is sent now.
 
         Each call to a partition gets a number. `retried_number` is set if Redis has rejected these batches as out of
@@ -380,20 +410,24 @@ class Appends:
             partition.append_calls += 1
             call_number = partition.append_calls
             partition.pending_calls.add(call_number)
+            self._pending_call_count += 1
         else:
             call_number = retried_number
         args = self._build_arguments(partition, call.copies, any_sequence=any_sequence, transaction=call.transaction)
         keys = self._build_keys(call)
-        for group in call.groups:
-            args += group.batches
+        args += call.batches
+        is_final = any_sequence or is_retry
+        handle_reply = partial(self._handle_reply, call, call_number, is_final, has_waited)
         if call.copies >= self._waiting_copies_min:
             reply = self._storage.run_acked(
                 self._script, keys, args, replicas=call.copies - 1, timeout_ms=call.timeout_ms, once=call.once
             )
+            reply.add_done_callback(handle_reply)
+        elif is_alone:
+            self._storage.run(self._script, keys, args, once=call.once, on_done=handle_reply)
         else:
             reply = self._storage.run(self._script, keys, args, once=call.once)
-        is_final = any_sequence or is_retry
-        reply.add_done_callback(partial(self._handle_reply, call, call_number, is_final, has_waited))
+            reply.add_done_callback(handle_reply)
 
     def _handle_reply(
         self, call: AppendCall, call_number: int, is_final: bool, has_waited: bool, reply: PendingReply
@@ -437,6 +471,10 @@ class Appends:
         the log end by replicas, and the calls that were queued while the log was being created.
         """
         partition.pending_calls.discard(call_number)
+        self._pending_call_count -= 1
+        if not self._pending_call_count and not self._collected:
+            self._is_quiet = self._submit_count == 1
+            self._submit_count = 0
         if partition in self._out_of_order:
             self._resend_out_of_order(partition)
         if not partition.pending_calls:
@@ -483,8 +521,9 @@ class Appends:
         partition = call.partition
         # A result is the first offset of a batch, a list with that offset for a duplicate, or the name of an error.
         log_start_offset, epoch, end_offset, _, _, *results = reply
+        all_stored = ALL_STORED.issuperset(map(type, results))
         # If no batch was stored, the WAIT after the script has covered an older write, and `acked` means nothing.
-        wrote = not all(isinstance(result, bytes) for result in results)  # errors are bytes
+        wrote = all_stored or not all(isinstance(result, bytes) for result in results)  # errors are bytes
         self._watermark.handle_append(partition, reply, acked if wrote else 0)
         if epoch != partition.leader_epoch:
             partition.subscription = 0  # marks the cached state as outdated, so the next read asks Redis
@@ -496,7 +535,6 @@ class Appends:
         if wrote:
             self._loss_watch.note_end(partition, epoch, log_start_offset, end_offset)
         out_of_order: list[PendingBatches] = []
-        all_stored = set(map(type, results)) == ALL_STORED
         start = 0
         for group in call.groups:
             group_results = results[start : start + len(group.batches)]
@@ -515,8 +553,7 @@ class Appends:
                 else:
                     group.set_result(index, self._handle_rejection(call, call_number, batch, result))
         if all_stored:  # copy the batches last, so that this does not delay the responses to the producers
-            batches = [batch for group in call.groups for batch in group.batches]
-            self._keep_recent(partition, epoch, results[0], batches)
+            self._keep_recent(partition, epoch, results[0], call.batches)
         return out_of_order
 
     def _build_too_few_copies_error(self, call: AppendCall, acked: int) -> KafkaError:

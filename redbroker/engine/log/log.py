@@ -151,7 +151,8 @@ class Log:
         self._folded_log = RateLimitedLog(logging.getLogger(__name__))
         self._notifications = notifications
         self._count_copies = copies
-        self._clock = asyncio.get_running_loop().time
+        self._loop = asyncio.get_running_loop()
+        self._clock = self._loop.time
         self._prefix = settings.key_prefix
         self._timeout_ms = settings.storage_timeout_ms
         self._watermark = Watermark(storage, notifications, copies)
@@ -231,7 +232,7 @@ class Log:
         A batch is rejected at once if its topic is a mirror, or if Redis is too full. Transaction markers never are.
         """
         partition = self.partitions.get(entry.topic, entry.partition)
-        result: asyncio.Future[Appended | KafkaError] = asyncio.get_running_loop().create_future()
+        result: asyncio.Future[Appended | KafkaError] = self._loop.create_future()
         # A marker does no harm in a mirror: the records of its transaction were rejected here.
         if entry.topic.mirror_source and not entry.header.control:
             error = entry.topic.mirror_error()
@@ -246,7 +247,7 @@ class Log:
 
         def set_result(group: PendingBatches) -> None:
             if not result.done():  # its caller may have cancelled it
-                result.set_result(group.results()[0])
+                result.set_result(group.first_result())
 
         waits_for_copies = acks == ACKS_ALL or entry.transaction
         copies = self._count_copies(entry.topic, partition.slot) if waits_for_copies else 0

@@ -45,9 +45,13 @@ class MemoryStorage:
         *,
         once: bool = False,
         fail_fast: bool = False,
+        on_done: Callable[[PendingReply], object] | None = None,
     ) -> PendingReply:
         """Run a script."""
-        return _run_and_reply_soon(lambda: self.server.run(script, keys, args))
+        reply = _run_and_reply_soon(lambda: self.server.run(script, keys, args))
+        if on_done is not None:
+            reply.add_done_callback(on_done)
+        return reply
 
     def flush(self, slot: int) -> None:
         """Do nothing: calls run at once, so none waits to be sent."""

@@ -43,6 +43,7 @@ class Durability:
     __slots__ = (
         "_dynamic_min_insync",
         "_in_sync_min",
+        "_min_insync",
         "_replicas_by_slot",
         "_static_min_insync",
         "_timeout_ms",
@@ -62,6 +63,7 @@ class Durability:
         self._replicas_by_slot = [self.replicas_min] * SLOTS
         self._static_min_insync = settings.min_insync_replicas
         self._dynamic_min_insync: int | None = None
+        self._min_insync = self._static_min_insync  # the one of these two that applies
         self._timeout_ms = settings.storage_timeout_ms
         self._in_sync_min = 0  # the fewest copies that voters keep in sync; 0 without voters
         self.on_unconfirmed: Callable[[str], None] | None = None
@@ -88,6 +90,7 @@ class Durability:
         """Apply the dynamic broker configs, which override the settings."""
         copies = configs.get(MIN_INSYNC)
         self._dynamic_min_insync = None if copies is None else int(copies)
+        self._min_insync = self._dynamic_min_insync or self._static_min_insync
 
     def replicas(self, slot: int) -> int:
         """Return the number of replicas of the master that serves a slot."""
@@ -211,11 +214,6 @@ class Durability:
     def replication_factor(self) -> int:
         """The number of copies of every partition, including the master."""
         return 1 + self.replicas_min
-
-    @property
-    def _min_insync(self) -> int | None:
-        """The configured `min.insync.replicas`: the broker config, or else the setting. None if neither is set."""
-        return self._dynamic_min_insync or self._static_min_insync
 
     def __str__(self) -> str:
         if self._in_sync_min:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -85,6 +85,31 @@ class FailFastCommand(Command):
     def ordered_by(self) -> None:
         """Always None: a read that fails does not make later commands fail."""
         return
+
+
+class PromptCommand(Command):
+    """A command that needs no further iteration of the event loop if it is alone on its connection.
+
+    It is then written at once, and its reply goes directly to `on_done`. In all other cases, also after an error,
+    `on_done` is an ordinary callback of this future. So it never runs before the callbacks of earlier commands.
+    """
+
+    __slots__ = ("is_alone", "on_done")
+
+    is_alone: bool
+    on_done: Callable[[PendingReply], object]
+
+    def receive(self, reply: Any) -> None:
+        """End the command with `reply` as its result. If it was sent alone, call `on_done` now."""
+        if not self.is_alone:
+            self.set_result(reply)
+            return
+        self.remove_done_callback(self.on_done)
+        self.set_result(reply)
+        try:
+            self.on_done(self)
+        except Exception as error:  # it must not close the connection
+            self.get_loop().call_exception_handler({"message": "An error after a reply of Redis", "exception": error})
 
 
 class ControlCommand(Command):

@@ -21,7 +21,7 @@ import hiredis
 
 from redbroker.base.errors import ErrorCode
 from redbroker.base.timeouts import timeout
-from redbroker.engine.redis.command import Command, ControlCommand, end_control_commands
+from redbroker.engine.redis.command import Command, ControlCommand, PromptCommand, end_control_commands
 from redbroker.engine.redis.credentials import Login
 from redbroker.engine.redis.resp import Segment, join_small
 from redbroker.engine.redis.target import Access
@@ -106,7 +106,7 @@ class Connection(asyncio.BufferedProtocol):
     # --- sending ---------------------------------------------------------------------------------------------
 
     def submit(self, command: Command) -> None:
-        """Send a command with the others of this event loop iteration.
+        """Send a command with the others of this event loop iteration, or at once if it is a lone `PromptCommand`.
 
         It fails if more than `storage_pending_max` commands are pending.
         """
@@ -121,6 +121,11 @@ class Connection(asyncio.BufferedProtocol):
         else:  # a list of segments, which avoids copying large arguments
             self._unsent += payload  # type: ignore[arg-type]
             self._has_large_segments = True
+        if type(command) is PromptCommand:
+            command.is_alone = len(pending) == 1
+            if command.is_alone:
+                self.flush()
+                return
         if not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self.flush)

@@ -14,14 +14,14 @@ This module only encodes and submits commands. `routing/` follows the topology, 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 from redbroker.base.background import cancel_and_wait
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.redis.acked_pipeline import AckedCommand
-from redbroker.engine.redis.command import Command, FailFastCommand
+from redbroker.engine.redis.command import Command, FailFastCommand, PromptCommand
 from redbroker.engine.redis.discovery import discover, read_report
 from redbroker.engine.redis.login_renewal import renew_logins
 from redbroker.engine.redis.pipeline import Pipeline
@@ -241,14 +241,20 @@ class RedisStorage:
         *,
         once: bool = False,
         fail_fast: bool = False,
+        on_done: Callable[[PendingReply], object] | None = None,
     ) -> PendingReply:
         """Run a script on the master of `keys[0]`.
 
         After a lost connection it is sent again, or fails if `once` is set. With `fail_fast` and several masters, the
-        call fails as soon as its master hangs.
+        call fails as soon as its master hangs. With `on_done`, it is a `PromptCommand`, which does not fail fast.
         """
         loop = self._loop
-        command = FailFastCommand(loop=loop) if fail_fast else Command(loop=loop)
+        if on_done is None:
+            command = FailFastCommand(loop=loop) if fail_fast else Command(loop=loop)
+        else:
+            command = PromptCommand(loop=loop)
+            command.on_done = on_done
+            command.add_done_callback(on_done)
         if self.service:
             script, args = self.service.translate(command, script, keys, args)
         key_tuple = keys if keys.__class__ is tuple else tuple(keys)
