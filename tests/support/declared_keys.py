@@ -20,7 +20,7 @@ from redbroker.engine.slots import key_slot
 NAMES = {path.stem for path in LUA.glob("*.lua")}
 KEYS = {b"TIME": 0, b"INFO": 0, b"SPUBLISH": 0, b"RENAME": 2, b"UNLINK": 999, b"DEL": 999, b"EXISTS": 999}
 """How many arguments of a command are keys, unless it is one."""
-MANY_PARTITIONS = {"open_new_partitions", "read_leader_epochs"}
+SEVERAL_SLOTS = {"open_new_partitions", "read_leader_epochs", "register_appended"}
 """These have keys of several slots, as long as the server accepts that."""
 
 violations: list[str] = []
@@ -57,7 +57,7 @@ def watch(patch: pytest.MonkeyPatch) -> None:
         return call(server, *words)
 
     def watched_prefix(storage: RedisStorage, script: Script, names: tuple[bytes, ...], arguments: int) -> Any:
-        if not (storage.mixes_slots and (script.is_joined or script.name in MANY_PARTITIONS)):
+        if not (storage.mixes_slots and (script.is_joined or script.name in SEVERAL_SLOTS)):
             check_slots(script, names)
         return prefix(storage, script, names, arguments)
 

@@ -433,11 +433,16 @@ class Queue(Generic[V]):
             else:
                 buffer.add_delayed_job(DelayedJob(record, store_job))
         else:  # the job is appended to the topic; with `result=`, its first state is stored separately
+            registration = None
+            if origin is not None and buffer is None:
+                registration = self._waiting_jobs.begin_registration(topic, job_id, origin)
             sent = await self._append_job(topic, value, key, headers)
             if sent.offset >= 0:
                 location = RecordLocation(self.sender.engine.topics.all()[topic], sent.partition, job_id, sent.offset)
             if origin is not None and buffer is None:
-                await self._waiting_jobs.register(job_id, origin, location)
+                is_registered = registration is not None and location is not None and registration.finish(location)
+                if not is_registered:
+                    await self._waiting_jobs.register(job_id, origin, location)
             elif origin is not None and buffer is not None:
                 store_state = functools.partial(self._waiting_jobs.register, job_id, origin, location=None)
                 buffer.add_status(store_state)

@@ -21,9 +21,11 @@ from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.client.producer.partitioning import choose_partition_for_key
+from redbroker.engine import Engine
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.shares.delayed import NewRecord, RecordLocation, make_lookup_key
 from redbroker.engine.shares.deliveries import digest_value
+from redbroker.jobs.early_registration import EarlyRegistration
 from redbroker.jobs.option_rules import SCHEDULES_MAX
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import NO_OFFSET, UNIQUE_PARTITION, UNTIL_START
@@ -206,6 +208,17 @@ class WaitingJobs:
             RecordLocation(topic, partition, stored_id, NO_OFFSET, record.unique)
             for record, stored_id in zip(records, stored_ids, strict=True)
         ]
+
+    def begin_registration(self, topic: str, job_id: str, origin: Origin) -> EarlyRegistration | None:
+        """Try to let the first state of a job follow its append, which the caller begins now. None: it cannot."""
+        engine = self._sender.engine
+        if not isinstance(engine, Engine) or topic in engine.log.followers:
+            return None
+        if not engine.results.can_register_appended or self._sender.config.acks == 0:
+            return None
+        registration = EarlyRegistration(engine.results, self._options.name, job_id, origin)
+        engine.log.followers[topic] = registration.follow
+        return registration
 
     async def register(self, job_id: str, origin: Origin, location: RecordLocation | None, *, digest: str = "") -> None:
         """Store the first state of a job with `result=`, so that `app.job(id)` finds it.

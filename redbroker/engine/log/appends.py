@@ -59,6 +59,13 @@ SEQUENCE_ERRORS = frozenset({b"OUT_OF_ORDER_SEQUENCE_NUMBER", b"UNKNOWN_PRODUCER
 NOT_STORED = frozenset({ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.NOT_ENOUGH_REPLICAS, ErrorCode.KAFKA_STORAGE_ERROR})
 """With these errors, a producer assumes that the batch was not stored."""
 
+Follower = Callable[[Partition, Buffer, int | None], None]
+"""Submits a command directly behind an append, so that both share a round trip. It must not raise.
+
+It gets the partition, the first batch, and the `replicas` of `Storage.run_acked`, or None if the append has used `run`.
+Only with the same method does its command go over the same connection.
+"""
+
 
 class Appended(NamedTuple):
     """The result of an append: the first offset of the batch, the log start offset, and its leader epoch."""
@@ -252,6 +259,7 @@ class Appends:
         self._clock = self._loop.time
         self.recent: RecentRecords | None = None
         """Where to keep stored batches for consumers."""
+        self.followers: dict[str, Follower] = {}
         self._durability_advice = durability_advice
 
     def submit(
@@ -418,16 +426,21 @@ class Appends:
         args += call.batches
         is_final = any_sequence or is_retry
         handle_reply = partial(self._handle_reply, call, call_number, is_final, has_waited)
+        follower = self.followers.pop(partition.topic.name, None) if self.followers else None
+        replicas = None
         if call.copies >= self._waiting_copies_min:
+            replicas = call.copies - 1
             reply = self._storage.run_acked(
-                self._script, keys, args, replicas=call.copies - 1, timeout_ms=call.timeout_ms, once=call.once
+                self._script, keys, args, replicas=replicas, timeout_ms=call.timeout_ms, once=call.once
             )
             reply.add_done_callback(handle_reply)
-        elif is_alone:
+        elif is_alone and follower is None:
             self._storage.run(self._script, keys, args, once=call.once, on_done=handle_reply)
         else:
             reply = self._storage.run(self._script, keys, args, once=call.once)
             reply.add_done_callback(handle_reply)
+        if follower is not None:
+            follower(partition, call.batches[0], replicas)
 
     def _handle_reply(
         self, call: AppendCall, call_number: int, is_final: bool, has_waited: bool, reply: PendingReply

@@ -176,6 +176,8 @@ class Log:
             settings=settings,
             durability_advice=choice,
         )
+        self.followers = self._appends.followers
+        """By the name of a topic, the `Follower` of its next append, which removes it."""
 
     def keep_recent(self, bytes_max: int) -> RecentRecords:
         """Begin to cache the newest records that this process appends, up to `bytes_max`, and return the cache.

@@ -12,8 +12,8 @@ from redbroker.engine.storage import Argument, PendingReply
 
 INSPECTING_COMMANDS = frozenset({b"CLUSTER", b"CONFIG", b"HSCAN", b"INFO", b"MEMORY", b"ROLE", b"SCAN", b"WAIT"})
 """Commands that look at the server. Managed services forbid some of them, each in its own words."""
-SCRIPTS_OF_SEVERAL_SLOTS = frozenset({"open_new_partitions", "read_leader_epochs"})
-"""A proxy may reject these, also in its own words. Their callers then make one call for each partition."""
+SCRIPTS_OF_SEVERAL_SLOTS = frozenset({"open_new_partitions", "read_leader_epochs", "register_appended"})
+"""A proxy may reject these, also in its own words. Their callers then make calls with one slot each."""
 
 
 class Command(PendingReply):

@@ -30,11 +30,12 @@ from redbroker.engine.slots import key_slot
 
 if TYPE_CHECKING:
     from redbroker.engine.health.expiry import Expiry
+    from redbroker.engine.log.partition import Partition
     from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.notifications import Notifications
     from redbroker.engine.shares.deliveries import Deliveries, JobDelivery
-    from redbroker.engine.storage import Argument, Storage
+    from redbroker.engine.storage import Argument, PendingReply, Storage
     from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
@@ -185,6 +186,8 @@ class Results:
         self._expiry = expiry
         self._deliveries = deliveries
         self._copies_log = RateLimitedLog(log)
+        self.can_register_appended = self._calls.mixes_slots
+        """Whether Redis accepts `register_appended`, whose keys are in two slots."""
 
     async def register(self, job_id: str, queue: str, sent: bytes, delay_ms: int, *, topic: str) -> None:
         """Store the state of a new job that can start in `delay_ms`. `sent` is the sender's description of it."""
@@ -224,6 +227,27 @@ class Results:
             for call, _ in calls:
                 call.cancel()  # after an error, the remaining ones are not awaited
         return others
+
+    def register_appended(
+        self, job_id: str, queue: str, sent: bytes, *, partition: Partition, identity: Argument, replicas: int | None
+    ) -> PendingReply:
+        """Register a job whose append was just submitted. register_appended.lua describes the arguments and the reply.
+
+        With `replicas`, the call waits for them, and its result is that of `Storage.run_acked`.
+        """
+        key = self._job_key(job_id)
+        keys = key, partition.keys.producers
+        args = queue, sent, identity, UNFINISHED_MS, self._expiry.track_expiry(key, UNFINISHED_MS)
+        lua_script = script("register_appended")
+        if replicas is None:
+            return self._storage.run(lua_script, keys, args)
+        return self._storage.run_acked(lua_script, keys, args, replicas=replicas, timeout_ms=self._timeout_ms)
+
+    def note_rejection(self, reply: asyncio.Future[Any]) -> None:
+        """Clear `can_register_appended` if such a call has failed for good. A proxy may reject it in its own words."""
+        error = None if reply.cancelled() else reply.exception()
+        if isinstance(error, KafkaError) and not error.retriable:
+            self.can_register_appended = False
 
     async def has_any_state(self, job_ids: Sequence[str]) -> bool:
         """Return whether a state is stored under any of these ids."""
