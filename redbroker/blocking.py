@@ -6,9 +6,10 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Unpack
 
 from redbroker.client.admin import Admin as AsyncAdmin
-from redbroker.client.blocking import Blocking, from_async
 from redbroker.client.blocking import Consumer as Consumer
 from redbroker.client.blocking import Producer as Producer
+from redbroker.client.blocking import from_async
+from redbroker.client.blocking_client import Blocking
 
 if TYPE_CHECKING:
     from redbroker.client.connection import Connection

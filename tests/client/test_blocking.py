@@ -15,7 +15,7 @@ import redbroker
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.blocking import Admin, Consumer, Producer
-from redbroker.client import blocking
+from redbroker.client import blocking_client
 from redbroker.client.blocking import SendLimit
 from redbroker.client.errors import DeliveryError
 from redbroker.settings.config import SettingsError
@@ -337,4 +337,4 @@ def test_the_blocking_clients_have_the_methods_of_the_async_ones(client: type) -
 
 
 def test_these_tests_left_no_client_open() -> None:
-    assert not blocking.OPEN_CLIENTS
+    assert not blocking_client.OPEN_CLIENTS

@@ -24,7 +24,7 @@ from typing import Any, Literal, Protocol, TypeVar
 from redbroker.base.background import TaskSet, cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.python_internals import forget_pool_thread
-from redbroker.client import blocking
+from redbroker.client import blocking_client
 from redbroker.client.forks import after_fork, check_fork
 from redbroker.client.loop_call import LoopCall
 from redbroker.engine.startup import is_temporary
@@ -112,7 +112,7 @@ class SendingApp:
             await running.__aexit__(error_type, error, trace)
 
 
-class SendingThread(blocking.Blocking):
+class SendingThread(blocking_client.Blocking):
     """Runs an app in the thread that all blocking clients share."""
 
     async_class = SendingApp
@@ -126,8 +126,8 @@ class SendingThread(blocking.Blocking):
         """
         self.has_begun = True
         if self._portal is None:
-            self._portal = blocking.LOOP.acquire()
-            blocking.OPEN_CLIENTS.add(self)
+            self._portal = blocking_client.LOOP.acquire()
+            blocking_client.OPEN_CLIENTS.add(self)
         empty_context = contextvars.Context()  # the app must not inherit the context variables of its first caller
         return empty_context.run(self._portal.start_task_soon, self._client.__aenter__)
 
@@ -170,7 +170,7 @@ class AppLoop:
     def after_fork(self) -> None:
         """Reset the state in a child process after a fork: the app of the parent does not run there."""
         if self._claimed_by or self._opening:
-            blocking.KEPT_FROM_PARENT.append(self._app.forget_parent())
+            blocking_client.KEPT_FROM_PARENT.append(self._app.forget_parent())
         self._reset()
 
     # --- called by the app, in its event loop --------------------------------------------------------------------

@@ -18,7 +18,7 @@ import pytest
 from redbroker.app.app import RedBroker
 from redbroker.app.sending import app_loop
 from redbroker.base.errors import KafkaError
-from redbroker.client import blocking
+from redbroker.client import blocking_client
 from redbroker.client.connection import Connection
 from tests.support.apps import host_of, instance_of
 from tests.support.programs import run_program
@@ -33,7 +33,7 @@ ROOT = Path(__file__).parents[3]
 @pytest.fixture(autouse=True)
 def _close_apps() -> Iterator[None]:
     yield
-    for each in list(blocking.OPEN_CLIENTS):
+    for each in list(blocking_client.OPEN_CLIENTS):
         each.close()
 
 

@@ -24,7 +24,7 @@ from redbroker.app.calls.result_waits import ON_RESULT_WAIT
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.python_internals import run_exit_functions
 from redbroker.base.tracebacks import release_frames
-from redbroker.client.blocking import close_all
+from redbroker.client.blocking_client import close_all
 from redbroker.client.errors import to_ordinary_exception
 from redbroker.client.tracing import load_opentelemetry
 

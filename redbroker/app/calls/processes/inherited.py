@@ -16,7 +16,7 @@ import sys
 
 from redbroker.app.calls.django_connections import forget_connections
 from redbroker.base.python_internals import forget_exit_functions, forget_running_loop
-from redbroker.client.blocking import KEPT_FROM_PARENT
+from redbroker.client.blocking_client import KEPT_FROM_PARENT
 from redbroker.client.connection import Connection
 
 STANDARD_STREAMS = (0, 1, 2)
