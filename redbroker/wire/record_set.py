@@ -181,11 +181,13 @@ def _encode_headers(headers: Sequence[tuple[str, bytes | None]]) -> bytes:
     parts = [to_varint(len(headers))]
     for name, value in headers:
         encoded_name = name.encode()
-        parts += (to_varint(len(encoded_name)), encoded_name)
         if value is None:
-            parts += (NULL,)  # the length -1
-        else:
-            parts += (to_varint(len(value)), value)
+            parts += (to_varint(len(encoded_name)), encoded_name, NULL)  # NULL is the length -1
+            continue
+        try:  # this runs for each header, and nearly all lengths are in the table
+            parts += (VARINTS[len(encoded_name)], encoded_name, VARINTS[len(value)], value)
+        except IndexError:
+            parts += (to_varint(len(encoded_name)), encoded_name, to_varint(len(value)), value)
     return b"".join(parts)
 
 

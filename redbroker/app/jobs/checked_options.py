@@ -11,6 +11,7 @@ from redbroker.base.durations import Duration, to_ms
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.engine.shares.results import TTL_MS
+from redbroker.jobs.batches import HEADERS_MAX
 from redbroker.jobs.expiry import Expiry, parse_expiry
 from redbroker.jobs.option_rules import check_unique, check_unique_until, find_unique_key_error, find_worker_error
 from redbroker.jobs.records import GENERATED_ID, ID_HEADER, RESERVED_HEADERS, RESULT_HEADER, SENT_HEADER
@@ -119,6 +120,8 @@ def check_waiting_job(record: EncodedRecord | ProducerRecord, unique: str, *, th
 
     The job may be stored much later, by a transaction or the outbox. Then its sender would not learn of the error.
     """
+    if not unique and len(record.headers) <= HEADERS_MAX:
+        return
     error = find_unique_key_error(unique)
     if error is None and through_worker:
         error = find_worker_error(len(record.headers))

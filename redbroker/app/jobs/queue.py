@@ -401,7 +401,8 @@ class Queue(Generic[V]):
         buffer = self.sender.results
         job_id = new_id() if buffer is None else buffer.new_job_id()
         job_headers = [(ID_HEADER, job_id)]
-        if expiry is not None or start.is_later:
+        is_later = start.is_later
+        if expiry is not None or is_later:
             job_headers += build_time_headers(options, self.sender.clock.now_ms())
         origin = None
         if keep_ms:
@@ -415,22 +416,15 @@ class Queue(Generic[V]):
         headers = join_headers(user_headers, job_headers) if user_headers else job_headers
 
         location = None  # it stays unknown if the job is buffered, and with acks=0
-        if start.is_later or unique:  # the job first waits in Redis, outside of the topic
+        if is_later or unique:  # the job first waits in Redis, outside of the topic
             record = await self.sender.encode(topic, value, key=key, headers=headers)
             is_sent_to_worker_later = buffer is not None and uses_workers(self.sender)
             check_waiting_job(record, unique, through_worker=is_sent_to_worker_later)
-            store_job = functools.partial(
-                self._waiting_jobs.add,
-                record,
-                due_ms=start.due_ms,
-                delay_ms=start.delay_ms,
-                id=job_id,
-                unique=unique,
-                origin=origin,
-            )
+            arguments = record, start.due_ms, start.delay_ms, job_id, unique, origin
             if buffer is None:
-                location = await store_job()
+                location = await self._waiting_jobs.add(*arguments)
             else:
+                store_job = functools.partial(self._waiting_jobs.add, *arguments)
                 buffer.add_delayed_job(DelayedJob(record, store_job))
         else:  # the job is appended to the topic; with `result=`, its first state is stored separately
             registration = None
@@ -467,7 +461,8 @@ class Queue(Generic[V]):
 
     def _build_origin(self, value: V, options: CheckedOptions) -> Origin:
         """Return the data that is stored with the state of a job with `result=`, such as its function and due time."""
-        due_ms = options.start.compute_due_ms(self.sender.clock.now_ms())
+        start = options.start
+        due_ms = start.compute_due_ms(self.sender.clock.now_ms()) if start.delay_ms else start.due_ms
         call = cast("bytes", value).decode() if self._stores_calls else ""
         return Origin(self._find_function_name(value), options.keep_ms, due_ms, call=call)
 

@@ -102,7 +102,7 @@ class WaitingJobs:
         partition_count = 0 if topic is None else topic.partitions
         partition = choose_job_partition(new_record, record.key, partition_count)
         findable = origin is not None
-        until_start = UNTIL_START in record.headers
+        until_start = unique != "" and UNTIL_START in record.headers
         job = NewJob(
             record.topic, record.key, new_record, findable, due_by_app_ms, partition, partition_count, until_start
         )

@@ -42,9 +42,12 @@ def encode_record(
         part = "value"
         encoded_value = _encode(value, encode_value)
         part = "headers"
-        pairs = headers.items() if isinstance(headers, Mapping) else headers or ()
-        # `name + ""` raises TypeError unless the name is a str.
-        encoded_headers = [(name + "", _encode(header, encoder=None)) for name, header in pairs]
+        is_mapping = type(headers) is not list and isinstance(headers, Mapping)  # the second check is slow
+        pairs = headers.items() if is_mapping else headers or ()
+        encoded_headers = []
+        for name, header in pairs:
+            encoded_header = header.encode() if type(header) is str else _encode(header, encoder=None)
+            encoded_headers.append((name + "", encoded_header))  # it raises TypeError unless the name is a str
         nbytes = RECORD_OVERHEAD_BYTES + len(encoded_value or b"") + len(encoded_key or b"")
         nbytes += measure_headers(encoded_headers)
     except Exception as error:

@@ -8,6 +8,8 @@ from redbroker.engine.scripts import Script, for_database
 PREFIXES_MAX = 65_536
 PREFIX_KEYS_MAX = 100
 """The prefix of a call with more keys is not cached."""
+ONE_CALL_PER_KEY = frozenset({"register_appended", "register_job"})
+"""Scripts whose prefixes would only fill the cache."""
 
 PrefixKey = tuple[bytes, tuple[bytes, ...], int]
 """The script's hash for database 0, the keys, and the number of arguments."""
@@ -31,10 +33,10 @@ class ScriptCache:
         return database_script
 
     def add_prefix(self, script: Script, keys: tuple[bytes, ...], argument_count: int, prefix: ScriptPrefix) -> None:
-        """Cache the prefix of a call, unless it is joined or has very many keys. A full cache is emptied first."""
+        """Cache the prefix of a call, unless it will not recur or has very many keys. A full cache is emptied first."""
         if len(self.prefixes) >= PREFIXES_MAX:
             self.prefixes.clear()
-        if len(keys) <= PREFIX_KEYS_MAX and not script.is_joined:
+        if len(keys) <= PREFIX_KEYS_MAX and not script.is_joined and script.name not in ONE_CALL_PER_KEY:
             self.prefixes[script.sha, keys, argument_count] = prefix
 
     def reuse_prefix(self, script: Script, keys: tuple[bytes, ...], argument_count: int) -> ScriptPrefix | None:
