@@ -17,15 +17,9 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import StorageError
 from redbroker.engine.tier.bucket import Bucket
-from redbroker.engine.tier.checking import Checking
-from redbroker.engine.tier.cleaning import Cleaning
-from redbroker.engine.tier.copying import Copying
 from redbroker.engine.tier.failures import share_failures
 from redbroker.engine.tier.owner import CHECK_S, Owner, list_clusters
-from redbroker.engine.tier.reading import TierReader
 from redbroker.engine.tier.relay import Relay
-from redbroker.engine.tier.restoring import Restoring
-from redbroker.engine.tier.snapshots import Snapshots
 from redbroker.engine.tier.stats import TierStats
 from redbroker.wire.records import crc32c
 
@@ -39,6 +33,11 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.workers import Workers
     from redbroker.engine.notifications import Notifications
     from redbroker.engine.storage import Storage
+    from redbroker.engine.tier.checking import Checking
+    from redbroker.engine.tier.cleaning import Cleaning
+    from redbroker.engine.tier.copying import Copying
+    from redbroker.engine.tier.reading import TierReader
+    from redbroker.engine.tier.snapshots import Snapshots
     from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
@@ -81,6 +80,7 @@ class WorkerTier:
         self.copying: Copying | None = None
         self.owner: Owner | None = None
         self.cleaning: Cleaning | None = None
+        self._checking: Checking | None = None
         self._relay: Relay | None = None
         self._snapshots: Snapshots | None = None
 
@@ -137,6 +137,14 @@ class WorkerTier:
 
     async def _start_parts(self, bucket: Bucket) -> None:
         """Create the parts that use the bucket, start the relay, and let the log read from the bucket."""
+        # Each engine has a `WorkerTier`, but only the start of a worker with a bucket comes here.
+        from redbroker.engine.tier.checking import Checking
+        from redbroker.engine.tier.cleaning import Cleaning
+        from redbroker.engine.tier.copying import Copying
+        from redbroker.engine.tier.reading import TierReader
+        from redbroker.engine.tier.restoring import Restoring
+        from redbroker.engine.tier.snapshots import Snapshots
+
         storage = self._storage
         partitions = self._partitions
         settings = self._settings
@@ -167,6 +175,7 @@ class WorkerTier:
             stats=self.stats,
             may_write=self.owner.may_write,
         )
+        self._checking = Checking(storage, settings, self._topics, bucket, self._cluster_id, delete=True)
         self._relay = Relay(storage, self._keys, partitions, self._topics, self._workers, reader=self.reader)
         await self._relay.start(self._notifications)
         self.bucket = bucket
@@ -188,12 +197,11 @@ class WorkerTier:
 
     async def run(self) -> None:
         """Copy the partitions that this worker leads, and delete old objects. Returns only if there is no bucket."""
-        if self.bucket is not None and self.copying is not None and self.cleaning is not None:
-            checking = Checking(self._storage, self._settings, self._topics, self.bucket, self._cluster_id, delete=True)
+        if self._checking is not None and self.copying is not None and self.cleaning is not None:
             await asyncio.gather(
                 self.copying.run(self._own_partitions),
                 self.cleaning.run(self._own_partitions, self._workers.is_controller),
-                checking.watch(self._own_partitions, self.stats),
+                self._checking.watch(self._own_partitions, self.stats),
                 self._write_snapshots(),
                 share_failures(self._storage, self._keys, self._workers, self.stats),
             )
