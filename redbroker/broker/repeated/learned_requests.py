@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.broker.repeated.produce import RepeatedProduce, learn_produce
+from redbroker.wire.frame import REQUEST_START
 
 if TYPE_CHECKING:
     from redbroker.broker.dispatch import Request
@@ -78,7 +79,10 @@ class LearnedRequests:
         """
         if order.reserved or self._broker.leaving:
             return None
-        for produce in self.produces.values():
+        first_frame = frames[0]
+        for repeated_bytes, produce in self.produces.items():
+            if not first_frame.startswith(repeated_bytes, REQUEST_START.size):
+                continue
             repeats = produce.read_repeats(frames)
             if repeats is not None:
                 self.repeat_count += repeats.request_count

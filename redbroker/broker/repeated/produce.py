@@ -175,8 +175,6 @@ class RepeatedProduce:
         Return None if the first frame needs the normal Produce handler: if it differs in more, if the ACLs or the topic
         have changed since this request, or if memory, quotas or timestamps must be checked.
         """
-        if not frames[0].startswith(self.repeated_bytes, REQUEST_START.size):
-            return None
         broker = self._broker
         topic = self.topic
         now_ms = int(time() * 1000)

@@ -50,6 +50,7 @@ NOTE_TIME = b"note-time"
 """In place of a transaction, this lets append.lua remember when it has appended the batches."""
 ALL_STORED = {int}
 """The types of the results if all batches are stored."""
+ALL_REJECTED = {bytes}
 FAILED_S = 1.0
 """For this long after a call has failed, batches that follow its batches may arrive."""
 WORKER_GONE_S = 30.0
@@ -297,12 +298,7 @@ class Appends:
         keys = partition.keys
         unused_outcome_key = keys.state  # the script finds its keys by position
         script_keys = (
-            keys.log,
-            keys.state,
-            keys.epochs,
-            keys.producers,
-            keys.times,
-            keys.tail,
+            *partition.append_keys,
             *keys.transactional,
             keys.stable,
             unused_outcome_key,
@@ -346,7 +342,7 @@ class Appends:
     def _build_keys(self, call: AppendCall) -> tuple[bytes, ...]:
         """Return the keys that append.lua needs for this call."""
         keys = call.partition.keys
-        script_keys: tuple[bytes, ...] = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
+        script_keys: tuple[bytes, ...] = call.partition.append_keys
         if call.transaction and call.transaction != NOTE_TIME:
             script_keys = (*script_keys, *keys.transactional, keys.stable)
             step, _, transactional_id = call.transaction.split(b" ", 2)
@@ -367,7 +363,7 @@ class Appends:
         number.
         """
         replicas = self._watermark.count_required_replicas(partition)
-        watermark = partition.take_unstored_watermark() if replicas else NO_WATERMARK
+        watermark_epoch, watermark = partition.take_unstored_watermark() if replicas else NO_WATERMARK
         non_replicas = self._storage.non_replicas(partition.slot) if copies > 1 else b""
         producer_expiration_s = self._settings.producer_id_expiration_ms // 1000
         return [
@@ -377,8 +373,9 @@ class Appends:
             producer_expiration_s,
             self._settings.producers_max,
             replicas,
-            *watermark,
-            int(any_sequence),
+            watermark_epoch,
+            watermark,
+            1 if any_sequence else 0,
             transaction,
         ]
 
@@ -422,7 +419,7 @@ class Appends:
         else:
             call_number = retried_number
         args = self._build_arguments(partition, call.copies, any_sequence=any_sequence, transaction=call.transaction)
-        keys = self._build_keys(call)
+        keys = self._build_keys(call) if call.transaction else partition.append_keys
         args += call.batches
         is_final = any_sequence or is_retry
         handle_reply = partial(self._handle_reply, call, call_number, is_final, has_waited)
@@ -533,10 +530,11 @@ class Appends:
         """
         partition = call.partition
         # A result is the first offset of a batch, a list with that offset for a duplicate, or the name of an error.
-        log_start_offset, epoch, end_offset, _, _, *results = reply
-        all_stored = ALL_STORED.issuperset(map(type, results))
+        results = reply[REPLY_HEAD_FIELDS:]
+        log_start_offset, epoch, end_offset = reply[:3]
+        result_types = set(map(type, results))
         # If no batch was stored, the WAIT after the script has covered an older write, and `acked` means nothing.
-        wrote = all_stored or not all(isinstance(result, bytes) for result in results)  # errors are bytes
+        wrote = result_types != ALL_REJECTED
         self._watermark.handle_append(partition, reply, acked if wrote else 0)
         if epoch != partition.leader_epoch:
             partition.subscription = 0  # marks the cached state as outdated, so the next read asks Redis
@@ -547,17 +545,28 @@ class Appends:
             return []
         if wrote:
             self._loss_watch.note_end(partition, epoch, log_start_offset, end_offset)
-        out_of_order: list[PendingBatches] = []
+        if result_types != ALL_STORED:
+            return self._set_mixed_results(call, call_number, reply, is_final)
         start = 0
         for group in call.groups:
-            group_results = results[start : start + len(group.batches)]
-            start += len(group_results)
-            if all_stored:
-                group.set_all_stored(group_results, log_start_offset, epoch)
-                continue
-            for index, (batch, result) in enumerate(zip(group.batches, group_results, strict=True)):
+            end = start + len(group.batches)
+            group.set_all_stored(results[start:end], log_start_offset, epoch)
+            start = end
+        self._keep_recent(partition, epoch, results[0], call.batches)  # last, so that it does not delay the responses
+        return []
+
+    def _set_mixed_results(
+        self, call: AppendCall, call_number: int, reply: list[Any], is_final: bool
+    ) -> list[PendingBatches]:
+        """Set the results of a call that has duplicates or rejected batches. Return those that must be sent again."""
+        log_start_offset, epoch = reply[:2]
+        results = iter(reply[REPLY_HEAD_FIELDS:])
+        out_of_order: list[PendingBatches] = []
+        for group in call.groups:
+            for index, batch in enumerate(group.batches):
+                result = next(results)
                 if isinstance(result, int):
-                    self._keep_recent(partition, epoch, result, [batch])
+                    self._keep_recent(call.partition, epoch, result, [batch])
                     group.set_result(index, Appended(result, log_start_offset, epoch, duplicate=False))
                 elif isinstance(result, list):
                     group.set_result(index, Appended(result[0], log_start_offset, epoch, duplicate=True))
@@ -565,8 +574,6 @@ class Appends:
                     out_of_order.append(group.single_batch(index))
                 else:
                     group.set_result(index, self._handle_rejection(call, call_number, batch, result))
-        if all_stored:  # copy the batches last, so that this does not delay the responses to the producers
-            self._keep_recent(partition, epoch, results[0], call.batches)
         return out_of_order
 
     def _build_too_few_copies_error(self, call: AppendCall, acked: int) -> KafkaError:

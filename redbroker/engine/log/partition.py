@@ -105,6 +105,7 @@ class Partition:
         "_epochs_loaded_in",
         "_unstored_watermark",
         "append_calls",
+        "append_keys",
         "batch_bytes",
         "batch_bytes_max",
         "confirmation_scheduled",
@@ -140,7 +141,10 @@ class Partition:
     def __init__(self, prefix: str, topic: Topic, partition: int) -> None:
         self.topic = topic
         self.name = TopicPartition(topic.name, partition)
-        self.keys = PartitionKeys(prefix, self.name)
+        keys = PartitionKeys(prefix, self.name)
+        self.keys = keys
+        self.append_keys = (keys.log, keys.state, keys.epochs, keys.producers, keys.times, keys.tail)
+        """The keys that each call of append.lua begins with."""
         self.slot = key_slot(self.keys.log)
 
         self.leader_epoch = 0  # 0: not known yet; Redis begins with 1

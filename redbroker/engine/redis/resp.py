@@ -12,6 +12,7 @@ from redbroker.engine.scripts import Script
 from redbroker.engine.storage import Argument
 
 LARGE_ARGUMENT_BYTES = 1024
+IMMUTABLE_TYPES = frozenset({bytes, int, str})
 
 CRLF = b"\r\n"
 LENGTH_HEADERS = [b"$%d\r\n" % length for length in range(LARGE_ARGUMENT_BYTES)]
@@ -69,7 +70,7 @@ class ScriptPrefix:
     It is the same for all calls with the same script, keys and number of arguments, so it is encoded only once.
     """
 
-    __slots__ = ("evalsha", "keys", "length", "script", "slot")
+    __slots__ = ("_head", "_head_arguments", "evalsha", "keys", "length", "script", "slot")
 
     def __init__(self, script: Script, keys: Sequence[bytes], argument_count: int, slot: int) -> None:
         self.script = script
@@ -78,6 +79,23 @@ class ScriptPrefix:
         self.length = 3 + len(keys) + argument_count  # 3: the command, the hash, and the number of keys
         # A script without a source is a Redis function, and `sha` is its name.
         self.evalsha = self._encode(b"EVALSHA" if script.source else b"FCALL", script.sha)
+        self._head = b""  # `evalsha` and the encoded `_head_arguments`
+        self._head_arguments: Sequence[Argument] | None = None
+
+    def encode_similar(self, arguments: Sequence[Argument]) -> Payload:
+        """Encode a whole call that probably differs from the one before only in its last argument, such as a batch.
+
+        The other arguments are kept with their encoding, if they are small and immutable.
+        """
+        head_arguments = arguments[:-1]
+        if head_arguments != self._head_arguments:
+            is_immutable = IMMUTABLE_TYPES.issuperset(map(type, head_arguments))
+            head = encode(head_arguments, self.evalsha) if is_immutable else None
+            if not isinstance(head, bytes):
+                return encode(arguments, self.evalsha)
+            self._head = head
+            self._head_arguments = head_arguments
+        return encode(arguments[-1:], self._head)
 
     def _encode(self, command: bytes, sha_or_source: bytes) -> bytes:
         """Encode the array header of the whole call, and its words up to the last key."""

@@ -263,7 +263,7 @@ class RedisStorage:
             prefix = self._create_prefix(script, key_tuple, len(args))
         slot = prefix.slot
         command.prefix = prefix
-        command.payload = encode(args, prefix.evalsha)
+        command.payload = encode(args, prefix.evalsha) if on_done is None else prefix.encode_similar(args)
         command.slot = slot
         command.created_s = loop.time()
         if once:
