@@ -87,7 +87,8 @@ async def test_drawn_jobs_do_what_the_model_says(seed: int) -> None:
     queue = app.queue("work", on_failure=lambda job, arguments, error: failures.append((job.id, job.attempt)))
 
     async def work(job: Job, failure_count: int) -> None:
-        times_s = (t.clock.now_s(), job.sent_at.timestamp(), job.due_at.timestamp())
+        assert job.sent_at == job.due_at
+        times_s = (t.clock.now_s(), job.created_at.timestamp(), job.due_at.timestamp())
         runs[job.id].append((job.attempt, job.is_last_attempt, *(time_s - zero_s for time_s in times_s)))
         if job.attempt <= failure_count:
             raise rng.choice([ValueError(), TryAgain(BACKOFF_S)])
@@ -146,7 +147,7 @@ async def test_the_job_for_missed_times_expires_after_the_last_of_them(
 
     @app.queue("work").function(every=every, expires="30s")
     async def work(job: Job) -> None:
-        jobs.append((job.sent_at.timestamp(), job.due_at.timestamp(), job.headers))
+        jobs.append((job.created_at.timestamp(), job.due_at.timestamp(), job.headers))
 
     await asyncio.sleep(61 - time.time() % 60)
     async with app:
@@ -180,7 +181,7 @@ async def test_a_redriven_job_begins_anew_and_does_not_expire(valkey: Server, un
     job = jobs[-1]
     assert status and (status.state, status.attempt) == ("succeeded", 1)
     assert (job.id, job.attempt, job.is_last_attempt, job.headers) == (sent.id, 1, False, [])
-    assert job.sent_at.timestamp() == job.due_at.timestamp() == pytest.approx(redriven_s, abs=2)
+    assert job.created_at.timestamp() == job.due_at.timestamp() == pytest.approx(redriven_s, abs=2)
 
 
 async def test_the_times_of_a_job_in_the_outbox_count_from_when_it_is_added(valkey: Server, tmp_path: Path) -> None:
@@ -203,7 +204,7 @@ async def test_the_times_of_a_job_in_the_outbox_count_from_when_it_is_added(valk
         await until(lambda: jobs and app.health()["queues"][0]["expired"])
     database.dispose()
     [job] = jobs
-    assert job.id == timely_id and job.sent_at <= added_at < job.due_at
+    assert job.id == timely_id and job.created_at <= added_at < job.due_at == job.sent_at
 
 
 @pytest.mark.virtual_time
