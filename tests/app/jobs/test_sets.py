@@ -48,7 +48,7 @@ async def test_creators_wait_for_members_with_a_key_limit(valkey: Server, member
 
 async def test_a_function_waits_for_members_that_call_itself(valkey: Server) -> None:
     app = RedBroker(valkey.url)
-    queue = app.queue("folders", concurrency=1, retry=ONCE, drain_s=0)
+    queue = app.queue("folders", concurrency=2, retry=ONCE, drain_s=0)
 
     @queue.function
     async def add_up(job: Job) -> int:

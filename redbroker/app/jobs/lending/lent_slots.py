@@ -8,6 +8,7 @@ would all start, each with a thread or a child, and then reach their time limits
 
 A queue lends only while its jobs wait for that very queue, directly or through other queues of this process that are
 full of waiting jobs. Otherwise it keeps its order and its `concurrency`, which a program may use as a lock.
+With `concurrency=1` it never lends: its jobs may share what only one of them can use at a time.
 
 A lender continues as soon as its wait ends, because the job in its slot may need a lock that it holds.
 It keeps its permit, because `max_running` may protect what it has begun.
@@ -110,6 +111,8 @@ class LentSlots:
 
     def count_free(self) -> int:
         """Return how many jobs can start in lent slots. That is 0 while an ordinary slot is free."""
+        if self._concurrency == 1:
+            return 0
         begun_count = len(self._running)
         if not self._demand.ids or begun_count < self._concurrency or not self._waits_for_itself():
             return 0

@@ -125,7 +125,7 @@ async def test_trees_across_two_queues_with_retries_equal_ordinary_calls(valkey:
             return int(number + sum(sums))
 
         for name in "ab":
-            queue = app.queue(name, concurrency=rng.randint(1, 2), retry=Retry(attempts=2, backoff_s=0.01))
+            queue = app.queue(name, concurrency=rng.randint(2, 3), retry=Retry(attempts=2, backoff_s=0.01))
             functions[name] = queue.function(add)
         return app, functions
 
@@ -158,7 +158,7 @@ def test_a_synchronous_test_runs_the_awaited_job(caplog: pytest.LogCaptureFixtur
 @pytest.mark.parametrize("cause", ["delay", "outage", "rate"])
 async def test_a_sub_job_that_can_start_only_later_gets_the_slot(cause: str) -> None:
     app = RedBroker()
-    queue = app.queue("reports", concurrency=1, retry=Retry(attempts=1, outage_on=(ConnectionError,)))
+    queue = app.queue("reports", concurrency=2, retry=Retry(attempts=1, outage_on=(ConnectionError,)))
     done = []
 
     @queue.function(rate="1/5s" if cause == "rate" else None)
@@ -179,9 +179,23 @@ async def test_a_sub_job_that_can_start_only_later_gets_the_slot(cause: str) -> 
 
 
 @pytest.mark.virtual_time
+@pytest.mark.parametrize("has_own_queue", [False, True])
+async def test_the_only_slot_is_not_lent(has_own_queue: bool, caplog: pytest.LogCaptureFixture) -> None:
+    app = RedBroker()
+    counts = Counter[str]()
+    queue = app.queue("reports", concurrency=1)
+    report = declare_reports(queue, app.queue("pages") if has_own_queue else queue, counts)
+    async with app.test():
+        await report.send(1)
+        await asyncio.sleep(65)
+    assert counts["done"] == int(has_own_queue)
+    assert (lent_slots.FIX in caplog.text) != has_own_queue
+
+
+@pytest.mark.virtual_time
 async def test_slow_sub_jobs_that_a_search_has_found_run_without_gaps() -> None:
     app = RedBroker()
-    queue = app.queue("reports", concurrency=1, partitions=1, drain_s=0)
+    queue = app.queue("reports", concurrency=2, partitions=1, drain_s=0)
     start_times_s = []
 
     @queue.function
@@ -196,7 +210,7 @@ async def test_slow_sub_jobs_that_a_search_has_found_run_without_gaps() -> None:
     async with app.test():
         await asyncio.gather(*(report.send() for _ in range(200)))
         await asyncio.sleep(11)
-    assert start_times_s[3] - start_times_s[0] == pytest.approx(9, abs=0.1)
+    assert start_times_s[7] - start_times_s[0] == pytest.approx(9, abs=0.1)
 
 
 @pytest.mark.virtual_time
@@ -213,11 +227,12 @@ async def test_a_queue_that_only_waits_for_another_keeps_its_order(caplog: pytes
         await call(page)
         events.append(number)
 
-    queue = app.queue("reports", concurrency=1, partitions=1)
+    queue = app.queue("reports", concurrency=2, partitions=1)
     reports = [queue.function(name=name)(report) for name in "abc"]
     async with app.test():
         await asyncio.gather(*map(call, reports, range(3)))
-    assert events == [0, 0, 1, 1, 2, 2]
+    assert events[:3] == [0, 1, 0]
+    assert sorted(events) == [0, 0, 1, 1, 2, 2]
     assert not list_warnings(caplog)
 
 
@@ -246,17 +261,17 @@ async def test_a_certain_deadlock_is_a_stall(
     monkeypatch.setattr(lent_slots, "NESTED_JOBS_MAX", 3)
     app = RedBroker()
 
-    @app.queue("reports", concurrency=1, max_running=max_running, drain_s=0).function
+    @app.queue("reports", concurrency=2, max_running=max_running, drain_s=0).function
     async def descend() -> None:
         await call(descend)
 
     async with app.test():
         await descend.send()
-        await asyncio.sleep(15)
+        await asyncio.sleep(20)
         health = app.health()
         [warning] = list_warnings(caplog)
     assert not health["progressing"]
-    assert health["queues"][0]["awaiting_results"] == (max_running or 5)
+    assert health["queues"][0]["awaiting_results"] == (max_running or 7)
     assert cause in warning
     assert lent_slots.FIX in warning
 
@@ -285,7 +300,7 @@ async def test_a_queue_in_the_middle_of_a_chain_of_waits_stays_a_lock(rate_queue
     app = RedBroker()
     queues = {name: app.queue(name) for name in ("orders", "rates")}
     counts = Counter[str]()
-    book = declare_reports(app.queue("ledger", concurrency=1), queues[rate_queue], counts)
+    book = declare_reports(app.queue("ledger", concurrency=2), queues[rate_queue], counts)
 
     @queues["orders"].function
     async def order(number: int) -> None:
@@ -293,13 +308,13 @@ async def test_a_queue_in_the_middle_of_a_chain_of_waits_stays_a_lock(rate_queue
 
     async with app.test():
         await asyncio.gather(*(call(order, number) for number in range(5)))
-    assert counts == {"open": 0, "most": 1, "done": 5}
+    assert counts == {"open": 0, "most": 2, "done": 5}
 
 
 async def test_reading_a_stored_result_lends_no_slot(valkey: Server) -> None:
     app = RedBroker(valkey.url)
-    queue = app.queue("ledger", concurrency=1, partitions=1, retry=ONCE)
-    lock = asyncio.Lock()
+    queue = app.queue("ledger", concurrency=2, partitions=1, retry=ONCE)
+    lock = asyncio.Semaphore(2)
 
     @queue.function(result=True)
     async def book() -> None:
