@@ -84,7 +84,7 @@ def encode_value(value: Any, result_type: Any) -> tuple[bytes, bytes]:
     if plain is None:
         return TAGGED_PREFIX, get_result_codec(result_type).encode_tagged(value, "result")
     if has_form_as_lists(value, plain):  # other results need no codec
-        plain = get_result_codec(result_type).flatten_forms(value, plain)
+        get_result_codec(result_type).warn_of_forms(value, plain)
     return VALUE_PREFIX, plain
 
 

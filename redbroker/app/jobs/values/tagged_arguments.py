@@ -43,7 +43,8 @@ class TaggedArguments:
             if plain is None:
                 stored["tagged"][name] = from_json(codec.encode_tagged(value, name))
             else:
-                stored["plain"][name] = from_json(codec.flatten_forms(value, plain))
+                codec.warn_of_forms(value, plain)
+                stored["plain"][name] = from_json(plain)
         return [stored] if stored["tagged"] else stored["plain"]
 
     def decode(self, stored: Any) -> dict[str, Any]:

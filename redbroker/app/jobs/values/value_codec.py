@@ -18,6 +18,7 @@ from pydantic_core import from_json, to_json
 from redbroker.app.jobs.values.tagged_json import RefusedValue, TagWriter, build_unnamed_class_error, read_tagged
 from redbroker.app.jobs.values.value_schemas import build_plain_schema, build_tagged_schema, has_open_type, list_classes
 from redbroker.base.differences import describe_difference, get_parts
+from redbroker.client.config import warn_once
 from redbroker.client.serializers import BY_ALIAS_OR_NAME, describe_error, make_adapter
 
 SERIALIZER_OPTIONS = ((True, False), (True, True), (False, True))
@@ -25,6 +26,10 @@ SERIALIZER_OPTIONS = ((True, False), (True, True), (False, True))
 JSON_SCALARS = frozenset({str, int, float, bool, type(None)})
 JSON_TYPES = JSON_SCALARS | {dict, list}
 MISFIT_ADVICE = "Fix: convert the value to the annotated type, or annotate the type that it has."
+FORM_WARNING = (
+    "A form, such as request.POST, in a job's arguments or result arrives with a list for each key. Fix: annotate it"
+    " with dict[str, str] for single values, or with dict[str, list[str]] to keep the lists."
+)
 
 
 class ValueCodec:
@@ -59,18 +64,18 @@ class ValueCodec:
         """Return the value of plain JSON. Raises ValueError if it does not fit the annotation."""
         return self._plain.validator.validate_json(data, **BY_ALIAS_OR_NAME)
 
-    def flatten_forms(self, value: Any, plain: bytes) -> bytes:
-        """Return `plain`, the plain JSON of a value, without the lists around the single values of its forms.
+    def warn_of_forms(self, value: Any, plain: bytes) -> None:
+        """Warn once if `plain`, the plain JSON of a value, has a form whose lists the annotation does not ask for.
 
-        It stays plain JSON, because RedBroker 0.9 accepts such values, and must be able to read them.
+        The lists stay, because existing functions read them.
         """
         if not (self._has_open_type and has_form_as_lists(value, plain)):
-            return plain
+            return
         try:
-            flattened = self.decode_tagged(self._write_verified(value, "value"))
+            self._write_verified(value, "value")
         except RefusedValue:  # the annotation asks for the lists, as `dict[str, list]` does
-            return plain
-        return self.encode_plain(flattened) or plain
+            return
+        warn_once(FORM_WARNING)
 
     def encode_tagged(self, value: Any, name: str) -> bytes:
         """Return a value as tagged JSON. Raises RefusedValue."""

@@ -29,6 +29,7 @@ from starlette.datastructures import QueryParams
 from redbroker import JobError, RedBroker
 from redbroker.app.jobs.job_results import decode_result, encode_result
 from redbroker.app.jobs.signature import Signature, UnknownCall
+from redbroker.client.config import warn_once
 from tests.support.drawn_values import ANNOTATED_VALUES, ANYTHING, Bag, Box, Size, is_same
 from tests.support.repetitions import quick_examples
 from tests.support.servers import Server
@@ -160,8 +161,9 @@ def test_a_value_keeps_its_types(carry: Any, annotation: Any, value: Any) -> Non
         (AbstractSet[bytes], {b"\xff"}, frozenset({b"\xff"})),
         (list[Any], [Size.SMALL, Box(ID), Pair(1, 2)], ["s", {"content": ID}, (1, 2)]),
         (list, [Hook(url="https://example.com/", data={}, token="x")], [{"url": "https://example.com/", "data": {}}]),
-        *[(cls, FORM, FORM.dict()) for cls in (Any, dict, dict[str, str], dict[str, Any], Mapping, dict | None)],
-        (list[Box], [Box({"form": FORM})], [Box({"form": FORM.dict()})]),
+        (dict[str, str], FORM, FORM.dict()),
+        *[(cls, FORM, dict(FORM.lists())) for cls in (dict, dict[str, Any], Mapping, dict | None)],
+        (list[Box], [Box({"form": FORM})], [Box({"form": dict(FORM.lists())})]),
         *[(cls, REPEATED, {"tag": ["a", "b"]}) for cls in (dict[str, list[str]], dict[str, list])],
     ],
     ids=lambda value: type(value).__name__,
@@ -235,11 +237,19 @@ def test_other_refusals(carry: Any) -> None:
 @pytest.mark.parametrize("tags", [["a"], ["a", "b"]])
 def test_a_form_is_stored_as_json_that_earlier_versions_read(annotation: Any, tags: list[str]) -> None:
     form = MultiValueDict({"name": ["ann"], "tag": tags})
-    expected = {"name": "ann", "tag": "a" if tags == ["a"] else tags}
-    if annotation == dict[str, list[str]]:
-        expected = dict(form.lists())
+    expected = dict(form.lists())
     assert json.loads(make_signature(annotation).encode((form,), {}))["arguments"] == {"value": expected}
     assert json.loads(encode_result([form], list[annotation]).removeprefix(b"=")) == [expected]
+
+
+@both_ways
+@pytest.mark.parametrize("annotation", [dict, dict[str, str], dict[str, list[str]]])
+def test_only_lists_that_no_annotation_asks_for_are_logged(
+    carry: Any, annotation: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_once.cache_clear()
+    carry(annotation, FORM)
+    assert ("a list for each key" in caplog.text) == (annotation is dict)
 
 
 def test_the_stored_form_is_one_that_earlier_versions_reject() -> None:
