@@ -18,7 +18,7 @@ from redbroker.engine.shares.deliveries import JobDelivery, digest_value
 from redbroker.engine.shares.results import TTL_MS, digest
 from redbroker.wire.records import Record
 
-UNIQUE_UNTIL_HEADER = "job-unique-until"
+UNIQUE_UNTIL_HEADER = "rb-unique-until"
 UNTIL_START = (UNIQUE_UNTIL_HEADER, b"start")
 """The header of a job with `unique_until="start"`."""
 EXPIRES_HEADER = "rb-expires"
