@@ -56,11 +56,20 @@ class Origin(NamedTuple):
 
     def pack(self) -> bytes:
         """Return the JSON that is stored. It has `call` and `digest` only if they are not empty."""
-        fields = self._asdict()
-        if not self.call:
-            del fields["call"]
-        if not self.digest:
-            del fields["digest"]
+        fields = {  # scripts rely on this order. `_asdict` is slower, and this runs for each job
+            "function": self.function,
+            "keep_ms": self.keep_ms,
+            "due_ms": self.due_ms,
+            "topic": self.topic,
+            "topic_id": self.topic_id,
+            "partition": self.partition,
+            "offset": self.offset,
+            "unique": self.unique,
+        }
+        if self.call:
+            fields["call"] = self.call
+        if self.digest:
+            fields["digest"] = self.digest
         return orjson.dumps(fields)
 
     @classmethod

@@ -228,7 +228,7 @@ class WaitingJobs:
         """
         unknown_location = (None, 0, job_id, NO_OFFSET, "")  # without a topic, the store knows only the id
         topic, partition, stored_id, offset, unique = location or unknown_location
-        delay_ms = max(0, origin.due_ms - self._sender.clock.now_ms())
+        delay_ms = max(0, origin.due_ms - self._sender.clock.now_ms()) if origin.due_ms else 0
         digest = digest or origin.digest
         state = partition, stored_id, offset, unique, origin.function, origin.keep_ms, origin.due_ms, delay_ms, digest
         topic_id = None if topic is None else topic.id.int
