@@ -95,6 +95,7 @@ async def test_each_result_is_that_of_a_read_from_redis(
 
 async def test_small_batches_need_no_request(valkey: Server, log: Log, topic: Topic, reader: Reader) -> None:
     await put(log, topic, a_batch())
+    assert (await reader.fetch_after_wait()).batches  # until its notification arrives, the reader seems caught up
     await reader.catch_up()
     before = calls(valkey, "evalsha"), calls(valkey, "xrange")
     for _ in range(3):
