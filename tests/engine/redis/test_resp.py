@@ -24,6 +24,23 @@ def test_commands_are_encoded_as_by_hiredis(command: list[Argument]) -> None:
     assert flat(encode(command)) == hiredis.pack_command(plain)
 
 
+@given(st.lists(st.lists(st.sampled_from([0, 1, b"1", "é", b"", bytes(2000)]), min_size=3, max_size=3)))
+def test_similar_calls_are_encoded_as_by_hiredis(calls: list[list[Argument]]) -> None:
+    prefix = ScriptPrefix(ONCE, (b"key",), argument_count=3, slot=0)
+    for arguments in calls:
+        assert flat(prefix.encode_similar(arguments)) == hiredis.pack_command(
+            ("EVALSHA", ONCE.sha, 1, "key", *arguments)
+        )
+
+
+def test_a_buffer_that_has_changed_is_encoded_again() -> None:
+    prefix = ScriptPrefix(ONCE, (b"key",), argument_count=2, slot=0)
+    buffer = bytearray(b"old")
+    prefix.encode_similar([buffer, 1])
+    buffer[:] = b"new"
+    assert b"new" in flat(prefix.encode_similar([buffer, 1]))
+
+
 def test_large_arguments_are_not_copied_and_small_ones_are_joined() -> None:
     big = memoryview(bytes(LARGE_ARGUMENT_BYTES))
     segments = encode([b"XADD", b"key", big, b"tail", 1])
