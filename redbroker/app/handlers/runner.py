@@ -32,6 +32,7 @@ from redbroker.app.handlers.batch_processor import BatchProcessor
 from redbroker.app.handlers.commits import NO_OFFSET, SubscriptionCommits
 from redbroker.app.handlers.deleted_topics import DeletedTopics
 from redbroker.app.handlers.finished_retries import FinishedRetries
+from redbroker.app.handlers.group_start import GroupStart
 from redbroker.app.handlers.keyed_executor import AHEAD_RECORDS_MAX, KeyedExecutor
 from redbroker.app.handlers.ordered_executor import OrderedExecutor
 from redbroker.app.handlers.outage_waits import OutageWaits
@@ -174,8 +175,6 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self._deleted_topics = DeletedTopics(
             self.name, topic, self._connection.engine.topics, self.consumer, self._find_unfinished_offset
         )
-        from redbroker.app.handlers.group_start import GroupStart  # it loads the modules of administration
-
         self._group_start = GroupStart(subscription, self._connection, self.consumer, self._clock)
         self._run_task: asyncio.Task[Any] | None = None
         self._schema_waits = SchemaWaits()

@@ -476,6 +476,8 @@ class Instance:
         """
         if self._declared.subscriptions:
             import_module("redbroker.app.handlers.runner")
+            if not is_kafka(self.connection.settings.storage_url):
+                import_module("re2")  # the engine finds the retry topics of each handler with a pattern
         if self._workers:
             import_module("redbroker.app.jobs.runner")
             import_module("redbroker.app.jobs.own_process")

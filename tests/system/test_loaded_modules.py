@@ -1,0 +1,117 @@
+"""A program loads only the parts that it declares, and has all of them after its start."""
+
+from __future__ import annotations
+
+import sys
+
+import pytest
+
+from tests.support.programs import run_program
+from tests.support.servers import Server
+
+pytestmark = pytest.mark.system
+
+LIBRARIES = {"anyio", "fastcrc", "hiredis", "opentelemetry", "orjson", "pydantic", "pydantic_core", "typing_extensions"}
+THEIR_DEPENDENCIES = {"annotated_types", "idna", "importlib_metadata", "sniffio", "typing_inspection", "zipp"}
+"""Which of these are loaded depends on the versions of the libraries."""
+
+SENDER_PACKAGES = """
+    app app.calls app.calls.processes app.declarations app.handlers app.hosting app.jobs app.jobs.limits app.jobs.sets
+    app.jobs.values app.sending app.streams app.topics app.values base client client.consumer client.producer engine
+    engine.audit engine.groups engine.health engine.janitor engine.log engine.metadata engine.redis engine.redis.routing
+    engine.redis.service engine.shares engine.streams engine.tier engine.transactions jobs machines machines.quorum
+    metrics security settings settings.kafka_configs streams streams.state streams.state.values wire
+"""
+"""The packages of RedBroker from which a sender loads modules."""
+HANDLER_PACKAGES = f"{SENDER_PACKAGES} admin admin.reports streams.run streams.run.tasks"
+
+OF_HANDLERS = {"re2", "redbroker.app.handlers.runner", "redbroker.client.consumer.consumer"}
+OF_JOBS = {"redbroker.app.jobs.runner", "redbroker.app.calls.processes.template"}
+OF_WORKERS = {"redbroker.engine.tier.copying", "redbroker.engine.tier.reading"}
+
+APP = """
+import asyncio, sys
+before = set(sys.modules)
+from redbroker import RedBroker, Retry
+app = RedBroker(sys.argv[1], group_initial_rebalance_delay_ms=0)
+"""
+
+HANDLER = """
+numbers = app.topic("numbers", value=int, partitions=1)
+@numbers.subscribe(group="dividers", dlq="numbers.dlq")
+def handle(number: int) -> None:
+    1 / number
+send, part = numbers.send, "subscriptions"
+"""
+
+JOB = """
+@app.queue("work", retry=Retry(attempts=1)).function(result=True)
+def divide(number: int) -> float:
+    return 1 / number
+send, part = divide.send, "queues"
+"""
+
+SUCCEED_AND_FAIL = """
+async def main():
+    async with app:
+        at_start = set(sys.modules)
+        await send(1)
+        await send(0)
+        while not all(app.health()[part][0][count] for count in ("handled", "dead")):
+            await asyncio.sleep(0.01)
+    late = [name for name in set(sys.modules) - at_start if name.split(".")[0] not in sys.stdlib_module_names]
+    assert not late, late
+asyncio.run(main())
+"""
+
+
+def list_loaded_modules(program: str, server: Server) -> set[str]:
+    return set(run_program(f"{APP}{program}\nprint(*set(sys.modules) - before)", server.url).split())
+
+
+def check_packages(modules: set[str], libraries: set[str], packages: str) -> None:
+    top_names = {name.partition(".")[0] for name in modules if not name.startswith("_")}
+    assert top_names - sys.stdlib_module_names - THEIR_DEPENDENCIES <= {"redbroker", *libraries}
+    own_names = {name.removeprefix("redbroker.") for name in modules if name.startswith("redbroker.")}
+    assert {name.rpartition(".")[0] for name in own_names if "." in name} == set(packages.split())
+
+
+def test_a_sender_loads_no_runners_although_it_declares_their_functions(valkey: Server) -> None:
+    modules = list_loaded_modules(f"{HANDLER}{JOB}numbers.blocking.send(1)\ndivide.blocking.send(1)", valkey)
+    check_packages(modules, LIBRARIES, SENDER_PACKAGES)
+    assert not modules & (OF_HANDLERS | OF_JOBS | OF_WORKERS)
+
+
+def test_a_plain_handler_loads_its_runner_at_the_start_and_no_other(valkey: Server) -> None:
+    modules = list_loaded_modules(HANDLER + SUCCEED_AND_FAIL, valkey)
+    check_packages(modules, {*LIBRARIES, "re2"}, HANDLER_PACKAGES)
+    assert modules & (OF_HANDLERS | OF_JOBS | OF_WORKERS) == OF_HANDLERS
+
+
+def test_a_queue_loads_its_runner_at_the_start(valkey: Server) -> None:
+    assert list_loaded_modules(JOB + SUCCEED_AND_FAIL, valkey) >= OF_JOBS
+
+
+def test_the_first_query_of_an_app_without_streams_imports_nothing(valkey: Server) -> None:
+    program = """
+import asyncio, contextlib, sys
+from redbroker import KafkaError, RedBroker
+async def main():
+    async with RedBroker(sys.argv[1], application_id="fraud") as app:
+        at_start = set(sys.modules)
+        with contextlib.suppress(KafkaError):  # the store does not exist
+            await app.query("users").get("ann")
+        print(*set(sys.modules) - at_start - sys.stdlib_module_names)
+asyncio.run(main())
+"""
+    assert run_program(program, valkey.url).split() == []
+
+
+def test_annotations_resolve_before_streams_are_loaded() -> None:
+    program = """
+import typing
+from redbroker import RedBroker
+for method in RedBroker.stream, RedBroker.table, RedBroker.global_table, RedBroker.query:
+    print(typing.get_type_hints(method)["return"].__name__)
+"""
+    assert run_program(program).split() == ["Stream", "Table", "GlobalTable", "Query"]
