@@ -8,10 +8,14 @@ The header of a file is its contract. It defines the order of keys, arguments an
     -- REST     partition entry           repeats after ARGV; `REST` is the position of the first one
     -- RETURNS  log_end result...         one name: a single value; several: a list
     -- ERRORS   UNKNOWN_TOPIC_ID          names of Kafka errors, returned by `reject`
-    -- USES     reject                    files in lua/lib/
+    -- USES     reject                    files in lua/lib/; a call pays only for what it uses (lua_linker.py)
 
 If a script returns an error, it has changed nothing, with two exceptions: it may have stored a new leader epoch
 (lib/leader_epoch.lua), or renewed a member's session (member_heartbeat.lua).
+
+Numbers: to convert one costs a good part of a command. So frequent scripts keep a value as a string unless they compute
+with it. They parse with `+ 0`, because `tonumber` parses twice. They pass strings to commands, from `%d` if necessary,
+because Redis 7.0 formats each number as a float, which is as slow as `%.0f`.
 
 Workers of different versions can run side by side, because each calls its own scripts. Redis does not replicate
 scripts, so a call with EVALSHA is repeated with EVAL if the script is missing.
@@ -24,6 +28,8 @@ import re
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+
+from redbroker.engine.lua_linker import link
 
 HEADER = re.compile(r"^-- (KEYS|OPTIONAL|ARGV|REST|RETURNS|ERRORS|USES) +(.*)$", re.M)
 LUA = Path(__file__).with_name("lua")
@@ -69,10 +75,11 @@ def list_libraries(path: Path) -> tuple[Path, ...]:
 
 @cache
 def script(name: str) -> Script:
-    """Return the script in `lua/<name>.lua`, preceded by its libraries and by the variables of its header."""
+    """Return the script in `lua/<name>.lua`, with its libraries and the variables of its header."""
     path = LUA / f"{name}.lua"
     library_sources = [_read_file(library) for library in list_libraries(path)]
-    source = "\n".join([*library_sources, *_declare_variables(read_contract(path)), _read_file(path)]).encode()
+    body = [*_declare_variables(read_contract(path)), _read_file(path)]
+    source = link(library_sources, "\n".join(body)).encode()
     return Script(name, source, hashlib.sha1(source).hexdigest().encode())
 
 
@@ -83,7 +90,7 @@ def joined_script(name: str) -> Script:
     libraries = LUA / "lib" / "joined_calls.lua", *list_libraries(path)
     library_sources = [_read_file(library) for library in libraries]
     body = [*_declare_variables(read_contract(path)), _read_file(path)]
-    source = "\n".join([*library_sources, "return run_joined_calls(function()", *body, "end)"]).encode()
+    source = link(library_sources, "\n".join(["return run_joined_calls(function()", *body, "end)"])).encode()
     return Script(name, source, hashlib.sha1(source).hexdigest().encode(), is_joined=True)
 
 
@@ -93,7 +100,8 @@ def _declare_variables(header: dict[str, list[str]]) -> list[str]:
     If the header has the label REST, the variable `REST` is the position in ARGV of the first further argument.
     """
     keys = (*header.get("KEYS", ()), *header.get("OPTIONAL", ()))
-    lines = [f"local {key} = KEYS[{position}]" for position, key in enumerate(keys, start=1)]
+    lines = ["local KEYS, ARGV = KEYS, ARGV"]  # a global variable is looked up at each use
+    lines += [f"local {key} = KEYS[{position}]" for position, key in enumerate(keys, start=1)]
     arguments = header.get("ARGV", [])
     for position, argument in enumerate(arguments, start=1):
         name, _, type_name = argument.partition(":")
@@ -115,6 +123,17 @@ def for_database(script: Script, database: int) -> Script:
     zeros = b"0" * (database + 1)
     source = script.source.replace(b"local ZEROS = '0'", b"local ZEROS = '%b'" % zeros)
     return replace(script, source=source, sha=hashlib.sha1(source).hexdigest().encode())
+
+
+def read_lua_files() -> list[str]:
+    """Return the text of each script and library. That takes much less time than `all_scripts`."""
+    return [_read_file(path) for path in LUA.rglob("*.lua")]
+
+
+def find_scripts(pattern: re.Pattern[bytes]) -> list[Script]:
+    """Return the scripts that have a pattern in their file or in one of their libraries, and link no others."""
+    matching = {path for path in LUA.rglob("*.lua") if pattern.search(_read_file(path).encode())}
+    return [script(path.stem) for path in sorted(LUA.glob("*.lua")) if matching & {path, *list_libraries(path)}]
 
 
 def all_scripts() -> list[Script]:

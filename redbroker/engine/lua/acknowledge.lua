@@ -28,7 +28,7 @@
 -- records in flight before.
 --
 -- KEYS     state epochs shares held due free
--- ARGV     topic_id group owner lock_ms:int attempts_max:int in_flight_max:int dead_letters:int strict:int
+-- ARGV     topic_id group owner lock_ms:int attempts_max:int in_flight_max:int dead_letters strict
 -- ARGV     leader_epoch:int
 -- REST     type first last delay_ms
 -- RETURNS  position_or_range...
@@ -37,7 +37,7 @@
 
 local id, local_start, first_offset, current_epoch = unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'epoch'))
 if id ~= topic_id then return wrong_topic(id) end
-local log_start = tonumber(first_offset or local_start)
+local log_start = (first_offset or local_start) + 0
 local next_offset, in_flight, share_flags = share_of(shares, group)
 local now = clock()
 local removed = {} -- the stored ranges that change, as strings
@@ -67,7 +67,7 @@ end
 
 -- Returns the first offset of an epoch after `leader_epoch`, or infinity if there is none.
 local function find_epoch_end()
-  if leader_epoch < 0 or leader_epoch == tonumber(current_epoch) then return math.huge end
+  if leader_epoch < 0 or leader_epoch == current_epoch + 0 then return math.huge end
   local known = redis.call('ZRANGE', epochs, 0, -1, 'WITHSCORES')
   for i = 1, #known, 2 do
     if tonumber(known[i]) > leader_epoch then return tonumber(known[i + 1]) end
@@ -82,13 +82,13 @@ local lookups_left = 5 * RANGES_MAX -- after these, no record counts as held: no
 -- What is left of the previous current range keeps its state.
 local function select_range(offset)
   if first <= offset and offset <= last then return true end
-  if strict == 0 then lookups_left = lookups_left - 1 end
+  if strict == '0' then lookups_left = lookups_left - 1 end
   if lookups_left < 0 then return false end
-  local stored_range = redis.call('ZREVRANGEBYSCORE', held, offset, '-inf', 'LIMIT', 0, 1)[1]
+  local stored_range = redis.call('ZREVRANGEBYSCORE', held, string.format('%d', offset), '-inf', 'LIMIT', '0', '1')[1]
   if not stored_range then return false end
   local range_first, range_last, range_attempts, range_due_ms, range_owner = read_range(stored_range)
   if range_last < offset or range_owner ~= owner then return false end
-  if strict == 1 and range_due_ms <= now then return false end
+  if strict == '1' and range_due_ms <= now then return false end
   if first <= last then add_range(added, first, last, attempts, due_ms, owner) end
   first = range_first
   last = range_last
@@ -100,24 +100,24 @@ end
 
 -- Returns the first offset of the next stored range after an offset, or infinity if there is none.
 local function find_next_range(offset)
-  local stored_range = redis.call('ZRANGEBYSCORE', held, string.format('(%.0f', offset), '+inf', 'LIMIT', 0, 1)[1]
+  local stored_range = redis.call('ZRANGEBYSCORE', held, string.format('(%.0f', offset), '+inf', 'LIMIT', '0', '1')[1]
   return stored_range and read_range(stored_range) or math.huge
 end
 
 local start = log_start -- acknowledgements before it are ignored
-if strict == 1 then start = math.max(log_start, find_first_unfinished()) end
+if strict == '1' then start = math.max(log_start, find_first_unfinished()) end
 
 for i = REST, #ARGV, 4 do
   local position = (i - REST) / 4 + 1
   local ack_type = ARGV[i]
-  local offset = math.max(tonumber(ARGV[i + 1]), start)
-  local requested_last = tonumber(ARGV[i + 2])
+  local offset = math.max(ARGV[i + 1] + 0, start)
+  local requested_last = ARGV[i + 2] + 0
   local ack_last = math.min(requested_last, epoch_end - 1)
   local delay_ms = ARGV[i + 3]
   while offset <= ack_last do
     -- Skip the records that the owner does not hold, and report the acknowledgement once.
     while offset <= ack_last and not select_range(offset) do
-      if strict == 1 then return {position} end
+      if strict == '1' then return {position} end
       if reply[#reply] ~= position then reply[#reply + 1] = position end
       offset = lookups_left < 0 and math.huge or find_next_range(offset)
     end
@@ -132,7 +132,7 @@ for i = REST, #ARGV, 4 do
     elseif ack_type == 'return' or (ack_type == 'release' and not is_exhausted) then
       local counted_attempts = ack_type == 'return' and attempts - 1 or attempts
       add_range(added, offset, part_last, counted_attempts, now + delay_ms, FREE) -- due after older ones
-    elseif dead_letters == 1 and (is_exhausted or ack_type == 'reject') then
+    elseif dead_letters == '1' and (is_exhausted or ack_type == 'reject') then
       local dead_owner = DEAD .. (is_exhausted and EXHAUSTED or REJECTED)
       add_range(added, offset, part_last, attempts, now + lock_ms, dead_owner)
       add_range(dead_ranges, offset, part_last, attempts, now + lock_ms, dead_owner)
@@ -147,7 +147,7 @@ for i = REST, #ARGV, 4 do
 end
 
 -- Ignored acknowledgements write, too: the caller then waits for the copies, which may lack what finished the records.
-if #removed > 0 or (strict == 1 and next_offset) then
+if #removed > 0 or (strict == '1' and next_offset) then
   if first <= last then add_range(added, first, last, attempts, due_ms, owner) end
   allow_when_full(shares) -- finished records leave Redis
   store_ranges(held, due, removed, added)

@@ -29,9 +29,9 @@
 -- too slow.
 --
 -- KEYS     state shares held due delayed cancelled parked
--- ARGV     topic_id group owner initial_offset:int limit:int records_max:int whole_batches:int
--- ARGV     new_first:int notified_epoch:int lock_ms:int attempts_max:int in_flight_max:int dead_letters:int
--- ARGV     one_by_one:int alone_from:int
+-- ARGV     topic_id group owner initial_offset:int limit:int records_max:int whole_batches
+-- ARGV     new_first notified_epoch:int lock_ms:int attempts_max:int in_flight_max:int dead_letters
+-- ARGV     one_by_one alone_from:int
 -- RETURNS  leader_epoch next wait_ms delayed_ms range...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock share_ranges delayed allow_when_full
@@ -39,11 +39,12 @@
 local id, local_start, first_offset, log_end, epoch, stable =
   unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'next', 'epoch', 'stable'))
 if id ~= topic_id then return wrong_topic(id) end
-if notified_epoch >= 0 and (stable or notified_epoch ~= tonumber(epoch)) then limit = 0 end
-local log_start = tonumber(first_offset or local_start)
-log_end = tonumber(log_end)
+epoch = epoch + 0
+if notified_epoch >= 0 and (stable or notified_epoch ~= epoch) then limit = 0 end
+local log_start = (first_offset or local_start) + 0
+log_end = log_end + 0
 local stored_next, in_flight, share_flags = share_of(shares, group)
-if not stored_next and initial_offset < 0 then return {tonumber(epoch), -1, -1, -1} end
+if not stored_next and initial_offset < 0 then return {epoch, -1, -1, -1} end
 local next_offset = math.max(math.min(stored_next or initial_offset, log_end), log_start)
 in_flight = in_flight or 0
 local parked_count = in_flight > 0 and in_flight + records_max > in_flight_max and redis.call('ZCARD', parked) or 0
@@ -70,7 +71,7 @@ end
 -- Returns how many records the member gets of a range that is due again. Sets `is_alone` if it gets one record, for
 -- what can be its last attempt.
 local function limit_retry_count(length, attempts, old_owner)
-  if one_by_one == 1 and old_owner == FREE then return length end
+  if one_by_one == '1' and old_owner == FREE then return length end
   if attempts + 1 >= alone_from and alone_from > 2 then
     is_alone = acquired_count == 0
     return is_alone and 1 or 0
@@ -84,15 +85,16 @@ end
 
 -- 1. Records that are due again.
 local has_new = math.min(limit, log_end) > next_offset and in_flight < in_flight_max
-local skips_due = in_flight == 0 or (new_first == 1 and has_new)
+local skips_due = in_flight == 0 or (new_first == '1' and has_new)
 if not skips_due then
-  for _, stored_range in ipairs(redis.call('ZRANGEBYSCORE', due, '-inf', now, 'LIMIT', 0, RANGES_MAX)) do
+  local due_ranges = redis.call('ZRANGEBYSCORE', due, '-inf', string.format('%d', now), 'LIMIT', '0', RANGES_MAX)
+  for _, stored_range in ipairs(due_ranges) do
     if acquired_count >= records_max or is_alone then break end
     local stored_first, last, attempts, due_ms, old_owner = read_range(stored_range)
     local first = math.max(stored_first, math.min(log_start, last + 1)) -- retention may have deleted records
     local dead_reason = string.match(old_owner, '^' .. DEAD .. '(%d)$') or (attempts >= attempts_max and EXHAUSTED)
     local count = last - first + 1
-    if dead_reason and dead_letters == 0 then -- nothing must be copied, so the whole range is finished
+    if dead_reason and dead_letters == '0' then -- nothing must be copied, so the whole range is finished
       first = last + 1
       count = 0
     end
@@ -118,7 +120,7 @@ end
 -- 2. New records.
 if acquired_count < records_max and not is_alone then
   local count = math.min(limit, log_end) - next_offset
-  if whole_batches == 0 then count = math.min(count, records_max - acquired_count) end
+  if whole_batches == '0' then count = math.min(count, records_max - acquired_count) end
   count = math.min(count, in_flight_max - in_flight)
   if count > 0 then
     local last = next_offset + count - 1
@@ -144,10 +146,10 @@ if #removed + #added > 0 or next_offset ~= stored_next then
 end
 local wait_ms = -1
 if (acquired_count < records_max or records_max == 0) and in_flight > 0 then
-  local earliest_due_ms = redis.call('ZRANGE', due, 0, 0, 'WITHSCORES')[2]
-  if earliest_due_ms then wait_ms = math.max(0, tonumber(earliest_due_ms) - now) end
+  local earliest_due_ms = redis.call('ZRANGE', due, '0', '0', 'WITHSCORES')[2]
+  if earliest_due_ms then wait_ms = math.max(0, earliest_due_ms - now) end
 end
-local reply = {tonumber(epoch), next_offset, wait_ms, next_delayed(delayed, now)}
+local reply = {epoch, next_offset, wait_ms, next_delayed(delayed, now)}
 for _, range in ipairs(acquired_ranges) do -- there can be too many for `unpack`
   reply[#reply + 1] = range
 end

@@ -33,10 +33,11 @@
 --
 -- `copies` is how many copies must be in sync, including the master. `alone` is explained in lib/producers.lua.
 --
+-- Every write runs this script, so it converts few numbers: see "Numbers" in engine/scripts.py.
+--
 -- KEYS     log state epochs producers times tail
 -- OPTIONAL transactions open aborted stable outcome delayed delayed_batches unique
--- ARGV     topic_id copies:int non_replicas expiration_s:int producers_max:int replicas:int
--- ARGV     watermark_epoch:int watermark alone:int transaction
+-- ARGV     topic_id copies non_replicas expiration_s producers_max replicas watermark_epoch watermark alone transaction
 -- REST     batch
 -- RETURNS  log_start leader_epoch log_end written replication_id result...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID NOT_ENOUGH_REPLICAS KAFKA_STORAGE_ERROR
@@ -45,6 +46,7 @@
 -- USES     clock delayed announce write_times
 
 local PUBLISHED_BYTES_MAX = 2048
+local EXACT_MAX = 2 ^ 53
 
 -- 1. Read the state, and check the topic and the replicas. `first` is the log start offset of a tiered partition.
 local id, stored_rid, stored_epoch, old_end, start, old_written, old_batches, largest, time, bumped, first =
@@ -52,9 +54,12 @@ local id, stored_rid, stored_epoch, old_end, start, old_written, old_batches, la
     'bumped', 'first'))
 if id ~= topic_id then return wrong_topic(id) end
 
+replicas = replicas + 0
 local info = replication_info()
-if copies > 1 and in_sync_replicas(info, non_replicas) + 1 < copies then
-  return reject('NOT_ENOUGH_REPLICAS', 'fewer copies are in sync than min.insync.replicas requires')
+if copies ~= '0' and copies ~= '1' then
+  if in_sync_replicas(info, non_replicas) < copies - 1 then
+    return reject('NOT_ENOUGH_REPLICAS', 'fewer copies are in sync than min.insync.replicas requires')
+  end
 end
 
 -- 2. Parse `transaction`. `step` is its first word, `name` the transactional id, and `writer` the producer id. `marks`
@@ -64,7 +69,7 @@ local notes_time = transaction == 'note-time'
 if transaction ~= '' and not notes_time then
   step, token, number, name = string.match(transaction, '^(%w+):?(%x*) (%d+) (.*)$')
   number, marks = tonumber(number), step == 'commit' or step == 'abort'
-  if step == 'write0' then alone = 0 end
+  if step == 'write0' then alone = '0' end
   writer = string.format('%08x%08x', struct.unpack('>I4I4', ARGV[REST], 44)) -- producerId
   if marks then allow_when_full(state) end -- consumers wait for it
 end
@@ -74,19 +79,28 @@ if delayed and #ARGV < REST then allow_when_full(state) end -- the records are i
 -- 3. Begin a new leader epoch if the master has changed.
 local rid = replication_id(info)
 if rid ~= stored_rid then redis.call('HSET', state, 'next', old_end) end -- Redis rejects it if memory is full
-local epoch, unsettled = leader_epoch(state, epochs, rid, stored_rid, tonumber(stored_epoch), old_end, bumped, replicas)
+local old_epoch = stored_epoch + 0
+local epoch, unsettled = leader_epoch(state, epochs, rid, stored_rid, old_epoch, old_end, bumped, replicas)
 if unsettled then return unsettled end
+local epoch_text = epoch == old_epoch and stored_epoch or string.format('%d', epoch)
 
 -- `time` is the largest timestamp of the log. `time_at` is set to the last offset of a batch that raises it.
-local local_start, log_end, written = tonumber(start), tonumber(old_end), tonumber(old_written)
-largest, time = tonumber(largest), tonumber(time)
-local appended, duplicates, time_at, now = 0, 0, nil, nil
+local local_start = start + 0
+local log_start = first and first + 0 or local_start
+local log_end = old_end + 0
+local end_text = old_end
+if log_end % 1e6 == 0 then end_text = string.format('%d', log_end) end -- a server may have stored it as 1e+8
+local written = old_written + 0
+largest = largest + 0
+time = time + 0
+local appended, appended_bytes, duplicates = 0, 0, 0
+local time_at, now
 local results = {}
 
 -- 4. Check the state of the transaction. A marker that has nothing to end is not appended.
 if step then
   if token ~= '' and not is_decided(outcome, token) then
-    return {tonumber(first or start), epoch, log_end, written, replicas > 0 and rid or '', 'INVALID_TXN_STATE'}
+    return {log_start, epoch, log_end, written, replicas > 0 and rid or '', 'INVALID_TXN_STATE'}
   end
   local rejected
   found, rejected = find_transaction(transactions, writer, number)
@@ -96,7 +110,7 @@ if step then
       store_transaction(transactions, writer, number, 'ended', name, expiration_s, producers_max)
     end
     redis.call('HINCRBY', state, 'duplicates', 1)
-    return {tonumber(first or start), epoch, log_end, written, replicas > 0 and rid or '', {-1}}
+    return {log_start, epoch, log_end, written, replicas > 0 and rid or '', {-1}}
   elseif found == 'ended' then
     return reject('INVALID_TXN_STATE', 'the transaction has ended')
   end
@@ -107,10 +121,10 @@ end
 local HEADER, NO_PRODUCER_FROM = '>i4i8i8I4I4hi4', 2147483648
 
 -- 5. Add the delayed records that are due to the batches of this call. `due_ms` is the current time.
-local due_ms = delayed and clock()
-local due = {}
+local due, due_ms
 if delayed then
   local due_batches
+  due_ms = clock()
   due, due_batches = due_records(delayed, delayed_batches, due_ms)
   for _, batch in ipairs(due_batches) do ARGV[#ARGV + 1] = batch end
 end
@@ -129,13 +143,16 @@ for i = REST, #ARGV do
     last_sequence = (first_sequence + delta) % SEQUENCES
     known = redis.call('HGET', producers, producer)
     verdict, earlier = check_sequence(known, producer_epoch, first_sequence, last_sequence, alone)
-    if verdict == 'UNKNOWN_PRODUCER_ID' and wrote_before(producers, producer) then verdict, earlier = 'next', '' end
+    if verdict == 'UNKNOWN_PRODUCER_ID' then
+      if wrote_before(producers, producer) then verdict, earlier = 'next', '' end
+    end
     if producer == MIRROR and verdict == 'next' and first_sequence ~= log_end % SEQUENCES then
       verdict = 'OUT_OF_ORDER_SEQUENCE_NUMBER'
     end
   end
   if verdict == 'next' then
-    local entry_id = string.format('%d-%d', epoch, last)
+    local last_text = delta == 0 and end_text or string.format('%d', last)
+    local entry_id = epoch_text .. '-' .. last_text
     if log_end == local_start then
       redis.call('XADD', log, entry_id, 'b', batch)
     elseif not redis.call('XADD', log, 'NOMKSTREAM', entry_id, 'b', batch) then
@@ -150,12 +167,18 @@ for i = REST, #ARGV do
     if producer then
       if not known then expire_producers(producers, tonumber(now), expiration_s, producers_max) end
       redis.call('HSET', producers, producer,
-        producer_entry(producer_epoch, now, earlier, first_sequence, last_sequence, log_end))
+        producer_entry(producer_epoch, now, earlier, first_sequence, last_sequence, end_text))
     end
     results[#results + 1] = log_end
-    log_end, written, appended = last + 1, written + #batch, appended + 1
-    if #batch > largest then largest = #batch end
-    if max_timestamp > time then time, time_at = max_timestamp, last end
+    log_end = last + 1
+    end_text = string.format('%d', log_end)
+    appended = appended + 1
+    appended_bytes = appended_bytes + #batch
+    if #batch > largest then
+      largest = #batch
+      redis.call('HSET', state, 'largest', largest)
+    end
+    if max_timestamp > time then time, time_at = max_timestamp, last_text end
   elseif verdict == 'duplicate' then
     duplicates = duplicates + 1
     results[#results + 1] = {earlier}
@@ -165,38 +188,39 @@ for i = REST, #ARGV do
 end
 
 -- 7. Store the new state, publish the log end, and open or close the transaction.
-if #due > 0 then remove_due(delayed, delayed_batches, unique, due, results, due_ms) end
+if due and #due > 0 then remove_due(delayed, delayed_batches, unique, due, results, due_ms) end
 if duplicates > 0 then redis.call('HINCRBY', state, 'duplicates', duplicates) end
 if appended > 0 then
-  local batches = tonumber(old_batches) + appended
-  local stored, confirmed = replicas > 0 and redis.call('HGET', state, 'confirmed'), nil
-  if watermark_epoch == epoch then
-    confirmed = later_watermark(stored, watermark)
-  elseif replicas > 0 and not stored then
-    confirmed = old_end .. ' ' .. old_written
-  end
-  if confirmed then
-    redis.call('HSET', state, 'next', log_end, 'written', written, 'batches', batches, 'largest', largest,
-      'confirmed', confirmed)
+  written = written + appended_bytes
+  local written_text = string.format('%d', written)
+  local batches = old_batches + appended
+  local batches_text = string.format('%d', batches)
+  if time_at then
+    local time_text = string.format(time < EXACT_MAX and '%d' or '%.17g', time) -- a producer can send any timestamp
+    redis.call('HSET', state, 'next', end_text, 'written', written_text, 'batches', batches_text, 'time', time_text,
+      'time_at', time_at)
   else
-    redis.call('HSET', state, 'next', log_end, 'written', written, 'batches', batches, 'largest', largest)
+    redis.call('HSET', state, 'next', end_text, 'written', written_text, 'batches', batches_text)
   end
-  if time_at then redis.call('HSET', state, 'time', time, 'time_at', time_at) end
-  if notes_time then note_write_time(state, tonumber(first or start), old_end, old_written) end
-  if batches % 64 < appended or written % 1048576 < written - old_written then -- one index entry per 64 batches or MiB
+  if watermark_epoch == epoch_text then
+    redis.call('HSET', state, 'confirmed', later_watermark(redis.call('HGET', state, 'confirmed'), watermark))
+  elseif replicas > 0 then
+    redis.call('HSETNX', state, 'confirmed', old_end .. ' ' .. old_written)
+  end
+  if notes_time then note_write_time(state, log_start, old_end, old_written) end
+  if batches % 64 < appended or written % 1048576 < appended_bytes then -- one index entry per 64 batches or MiB
     redis.call('ZADD', times, time, string.format('%016d:%d', log_end - 1, written))
   end
-  local counter = string.format('%d', written)
-  local has_subscribers = announce(tail, string.format('%d', log_end), counter) > 0
+  local has_subscribers = announce(tail, end_text, written_text) > 0
   local is_one_small_batch = #ARGV == REST and #ARGV[REST] <= PUBLISHED_BYTES_MAX
   if has_subscribers and is_one_small_batch and replicas == 0 and not step and not delayed
     and not redis.call('HGET', state, 'stable') then
-    announce(tail, table.concat({'batch', id, string.format('%d', epoch), first or start, old_end, ARGV[REST]}, ' '),
-      counter)
+    local position = epoch_text .. ' ' .. (first or start) .. ' ' .. old_end
+    announce(tail, 'batch ' .. id .. ' ' .. position .. ' ' .. ARGV[REST], written_text)
   end
   if marks then
     local last_stable = close_transaction(state, open, aborted, writer, step == 'commit', log_end - 1)
-    announce(stable, last_stable, string.format('%d', written))
+    announce(stable, last_stable, written_text)
     store_transaction(transactions, writer, number, 'ended', name, expiration_s, producers_max)
   elseif found == 'new' then
     redis.call('ZADD', open, old_end, writer)
@@ -204,4 +228,4 @@ if appended > 0 then
     store_transaction(transactions, writer, number, 'open', name, expiration_s, producers_max)
   end
 end
-return {tonumber(first or start), epoch, log_end, written, replicas > 0 and rid or '', unpack(results)}
+return {log_start, epoch, log_end, written, replicas > 0 and rid or '', unpack(results)}

@@ -74,10 +74,10 @@ end
 -- Returns whether the stored offset of a partition of this call is lower than its `previous_offset`.
 local function has_lost_a_commit()
   for i = REST, #ARGV, 4 do
-    local previous_offset = tonumber(ARGV[i + 3])
+    local previous_offset = ARGV[i + 3] + 0
     if previous_offset >= 0 then
       local stored_entry = redis.call('HGET', offsets, ARGV[i]) or ''
-      local stored_offset = tonumber(string.match(stored_entry, '^%[(%d+)')) or -1
+      local stored_offset = (string.match(stored_entry, '^%[(%d+)') or -1) + 0
       if stored_offset < previous_offset then return true end
     end
   end
@@ -116,41 +116,40 @@ end
 
 local is_new_group = (group_type or redis.call('EXISTS', offsets) == 1) and 0 or 1
 local now = clock()
-local time = string.format('%.0f', now)
 if transaction == '' then
+  local time = string.format('%d', now)
   for i = REST, #ARGV, 4 do
     local partition = ARGV[i]
     local before = ARGV[i + 1]
     local after = ARGV[i + 2]
     redis.call('HSET', offsets, partition, before .. time .. after)
   end
-  return is_new_group
-end
-
--- In a transaction, the offsets are pending. `partitions` lists those that the producer has in `pending_offsets`.
-local producer, number, outdated_mark, transactional_id = string.match(transaction, '^(%x+) (%d+)(%??) (.*)$')
-if outdated_mark == '?' and redis.call('HEXISTS', offset_transactions, producer) == 0 then
-  return reject('INVALID_TXN_STATE', 'the group may have forgotten that the transaction has ended')
-end
-local transaction_state, rejection = find_transaction(offset_transactions, producer, tonumber(number))
-if rejection then return rejection end
-if transaction_state == 'ended' then
-  return reject('INVALID_TXN_STATE', 'the transaction has ended')
-end
-local partitions = {transaction_state == 'open' and redis.call('HGET', pending_offsets, producer) or ''}
-for i = REST, #ARGV, 4 do
-  local partition = ARGV[i]
-  local before = ARGV[i + 1]
-  local after = ARGV[i + 2]
-  local stored_entry = redis.call('HGET', offsets, ARGV[i])
-  local time = string.format('%.0f', math.max(now, stored_entry and parse_commit_time(stored_entry) or 0))
-  local added = redis.call('HSET', pending_offsets, producer .. ' ' .. partition, before .. time .. after)
-  if added == 1 or transaction_state == 'new' then
-    partitions[#partitions + 1] = partition .. '\n'
+else
+  -- In a transaction, the offsets are pending. `partitions` lists those that the producer has in `pending_offsets`.
+  local producer, number, outdated_mark, transactional_id = string.match(transaction, '^(%x+) (%d+)(%??) (.*)$')
+  if outdated_mark == '?' and redis.call('HEXISTS', offset_transactions, producer) == 0 then
+    return reject('INVALID_TXN_STATE', 'the group may have forgotten that the transaction has ended')
   end
+  local transaction_state, rejection = find_transaction(offset_transactions, producer, tonumber(number))
+  if rejection then return rejection end
+  if transaction_state == 'ended' then
+    return reject('INVALID_TXN_STATE', 'the transaction has ended')
+  end
+  local partitions = {transaction_state == 'open' and redis.call('HGET', pending_offsets, producer) or ''}
+  for i = REST, #ARGV, 4 do
+    local partition = ARGV[i]
+    local before = ARGV[i + 1]
+    local after = ARGV[i + 2]
+    local stored_entry = redis.call('HGET', offsets, ARGV[i])
+    local time = string.format('%.0f', math.max(now, stored_entry and parse_commit_time(stored_entry) or 0))
+    local added = redis.call('HSET', pending_offsets, producer .. ' ' .. partition, before .. time .. after)
+    if added == 1 or transaction_state == 'new' then
+      partitions[#partitions + 1] = partition .. '\n'
+    end
+  end
+  redis.call('HSET', pending_offsets, producer, table.concat(partitions))
+  store_transaction(offset_transactions, producer, tonumber(number), 'open', transactional_id, EXPIRATION_S,
+    PRODUCERS_MAX)
+  redis.call('PERSIST', offset_transactions) -- until end_offsets.lua
 end
-redis.call('HSET', pending_offsets, producer, table.concat(partitions))
-store_transaction(offset_transactions, producer, tonumber(number), 'open', transactional_id, EXPIRATION_S,
-  PRODUCERS_MAX)
-redis.call('PERSIST', offset_transactions) -- until end_offsets.lua
 return is_new_group

@@ -21,7 +21,7 @@ from redbroker.engine.redis.checks import Finding, check_version
 from redbroker.engine.redis.probes import Probes, build_harmless_probes, probe_masters
 from redbroker.engine.redis.reply_errors import ACL_FIX, ENABLE_FIX, is_refusal, translate
 from redbroker.engine.redis.service.service import INFO_PROBE
-from redbroker.engine.scripts import all_scripts, script
+from redbroker.engine.scripts import read_lua_files, script
 from redbroker.engine.storage import Argument, Storage, StorageError, parse_info
 
 if TYPE_CHECKING:
@@ -124,8 +124,8 @@ class CheckResult(NamedTuple):
 def script_commands() -> frozenset[str]:
     """Return the names of all commands that scripts call."""
     commands: set[str] = set()
-    for lua_script in all_scripts():
-        commands.update(COMMAND_IN_SCRIPT.findall(lua_script.source.decode()))
+    for text in read_lua_files():
+        commands.update(COMMAND_IN_SCRIPT.findall(text))
     return frozenset(commands)
 
 

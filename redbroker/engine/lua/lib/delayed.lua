@@ -95,7 +95,7 @@ end
 
 -- Returns the time until the first record is due; -1 if that is later than SOON_MS.
 local function next_delayed(delayed, now)
-  local due_ms = redis.call('ZRANGE', delayed, 0, 0, 'WITHSCORES')[2]
+  local due_ms = redis.call('ZRANGE', delayed, '0', '0', 'WITHSCORES')[2]
   local wait_ms = due_ms and math.max(0, tonumber(due_ms) - now) or -1
   return wait_ms <= SOON_MS and wait_ms or -1
 end

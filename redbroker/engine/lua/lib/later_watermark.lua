@@ -2,6 +2,7 @@
 --
 -- Workers can know different high watermarks. An older one must not replace a newer one.
 local function later_watermark(stored, known)
-  local function offset(watermark) return tonumber(string.match(watermark, '^%d+')) end
-  return stored and offset(stored) >= offset(known) and stored or known
+  if not stored then return known end
+  local advance = string.match(known, '^%d+') - string.match(stored, '^%d+')
+  return advance > 0 and known or stored
 end

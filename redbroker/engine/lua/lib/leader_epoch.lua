@@ -13,8 +13,6 @@
 -- Reads must work when Redis has reached maxmemory, so the first write is a removal (see allow_when_full.lua).
 --
 -- USES     clock
-local EPOCH_ZERO = 1767225600 -- 2026-01-01T00:00:00Z in Unix seconds; keeps epochs far below 2^31
-local BARRIER_MS = 1000
 
 local function replication_info() return redis.call('INFO', 'replication') end
 
@@ -25,21 +23,16 @@ local function replication_id(info) -- a plain search: a pattern would be tried 
 end
 
 -- Returns the epoch that the clock suggests: the seconds since EPOCH_ZERO.
-local function epoch_of_clock() return math.max(1, tonumber(redis.call('TIME')[1]) - EPOCH_ZERO) end
+local function epoch_of_clock()
+  local EPOCH_ZERO = 1767225600 -- 2026-01-01T00:00:00Z in Unix seconds; keeps epochs far below 2^31
+  return math.max(1, tonumber(redis.call('TIME')[1]) - EPOCH_ZERO)
+end
 
 -- Returns the error which says that the replicas may not have the new epoch yet.
-local function unsettled(state, replicas) return redis.error_reply('UNSETTLED ' .. replicas .. ' ' .. state) end
+local function reject_unsettled(state, replicas) return redis.error_reply('UNSETTLED ' .. replicas .. ' ' .. state) end
 
--- Returns the current leader epoch, and the error UNSETTLED or nil. Stores a new epoch if `rid`, the replication id of
--- this master, is not `stored_rid`. `epoch`, `log_end` and `bumped` are the stored fields of the state.
-local function leader_epoch(state, epochs, rid, stored_rid, epoch, log_end, bumped, replicas)
-  if rid == stored_rid then
-    if bumped and replicas > 0 then
-      local age = clock() - tonumber(bumped)
-      if age >= 0 and age < BARRIER_MS then return epoch, unsettled(state, replicas) end
-    end
-    return epoch
-  end
+-- Stores a leader epoch after `epoch`. Returns it, and with replicas the error UNSETTLED.
+local function begin_epoch(state, epochs, rid, epoch, log_end, bumped, replicas)
   local new_epoch = math.max(epoch + 1, epoch_of_clock())
   redis.call('ZREMRANGEBYSCORE', epochs, log_end, log_end) -- an epoch without records is not needed
   redis.call('HSET', state, 'rid', rid, 'epoch', new_epoch, 'since', log_end)
@@ -49,5 +42,20 @@ local function leader_epoch(state, epochs, rid, stored_rid, epoch, log_end, bump
     return new_epoch
   end
   redis.call('HSET', state, 'bumped', string.format('%.0f', clock()))
-  return new_epoch, unsettled(state, replicas)
+  return new_epoch, reject_unsettled(state, replicas)
+end
+
+-- Returns the current leader epoch, and the error UNSETTLED or nil. Stores a new epoch if `rid`, the replication id of
+-- this master, is not `stored_rid`. `epoch`, `log_end` and `bumped` are the stored fields of the state.
+local function leader_epoch(state, epochs, rid, stored_rid, epoch, log_end, bumped, replicas)
+  if rid == stored_rid then
+    if bumped and replicas > 0 then
+      local BARRIER_MS = 1000
+      local age = clock() - tonumber(bumped)
+      if age >= 0 and age < BARRIER_MS then return epoch, reject_unsettled(state, replicas) end
+    end
+    return epoch
+  else
+    return begin_epoch(state, epochs, rid, epoch, log_end, bumped, replicas)
+  end
 end

@@ -19,18 +19,25 @@
 local SEQUENCES = 2147483648
 local MIRROR = '3fffffffffffffff'
 
--- Returns 'next' and the stored batches, 'duplicate' and the first offset of the stored batch, or the name of an error.
--- `known` is the stored entry of the producer, if any. `first` and `last` are the sequences of the new batch.
+-- Returns 'next' and the newest four stored batches, 'duplicate' and the first offset of the stored batch, or the name
+-- of an error. `known` is the stored entry of the producer, if any. `first` and `last` are the new batch's sequences.
 local function check_sequence(known, epoch, first, last, alone)
   if not known then
-    if first ~= 0 and alone == 0 then return 'UNKNOWN_PRODUCER_ID' end
+    if first ~= 0 and alone == '0' then return 'UNKNOWN_PRODUCER_ID' end
     return 'next', ''
   end
-  local stored_epoch, batches, newest = string.match(known, '^(%-?%d+) %d+( %d+:(%d+):.*)$')
-  stored_epoch = tonumber(stored_epoch)
+  local stored_epoch, batches_at, newest = string.match(known, '^(%-?%d+) %d+() %d+:(%d+):')
+  stored_epoch = stored_epoch + 0
   if epoch == stored_epoch then
-    if (tonumber(newest) + 1) % SEQUENCES == first then return 'next', batches end
-    for from, to, offset in string.gmatch(batches, '(%d+):(%d+):(%d+)') do
+    if (newest + 1) % SEQUENCES == first then
+      local find = string.find -- a plain search for the space before the fifth batch is faster than a pattern
+      local space = batches_at
+      for _ = 1, 4 do
+        space = space and find(known, ' ', space + 1, true)
+      end
+      return 'next', string.sub(known, batches_at, space and space - 1)
+    end
+    for from, to, offset in string.gmatch(known, '(%d+):(%d+):(%d+)') do
       if tonumber(from) == first and tonumber(to) == last then return 'duplicate', tonumber(offset) end
     end
     return 'OUT_OF_ORDER_SEQUENCE_NUMBER'
@@ -52,10 +59,12 @@ local function was_mirrored(producers)
   return redis.call('HEXISTS', producers, MIRROR) == 1
 end
 
--- Returns the entry to store for a producer: its new batch, followed by the newest four of the stored `batches`.
+-- Returns the entry to store for a producer: its new batch, followed by `batches`. `now` and `offset` are strings.
 local function producer_entry(epoch, now, batches, first, last, offset)
-  local newest_four = string.match(batches, '^( %S+ %S+ %S+ %S+) ') or batches
-  return string.format('%d %s %d:%d:%d%s', epoch, now, first, last, offset, newest_four)
+  local epoch_text = epoch == 0 and '0' or string.format('%d', epoch)
+  local first_text = string.format('%d', first)
+  local last_text = last == first and first_text or string.format('%d', last)
+  return epoch_text .. ' ' .. now .. ' ' .. first_text .. ':' .. last_text .. ':' .. offset .. batches
 end
 
 -- Removes producers that have expired, and the oldest one if there are too many. It keeps those with an open
@@ -78,5 +87,5 @@ local function expire_producers(producers, now, expiration_s, producers_max)
   if not oldest then return end
   -- A Redis may lack HLEN. An error here would leave a batch half stored, and the partition would accept no other.
   local count = redis.pcall('HLEN', producers)
-  if type(count) == 'number' and count >= producers_max then redis.call('HDEL', producers, oldest) end
+  if type(count) == 'number' and count >= tonumber(producers_max) then redis.call('HDEL', producers, oldest) end
 end

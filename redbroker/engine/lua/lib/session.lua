@@ -18,11 +18,11 @@ local function load_session(head, sessions, member_id, instance)
     return nil, reject('UNKNOWN_MEMBER_ID', 'the group has no member with this id')
   end
   local timeout, epoch, flags = string.match(stored_session, '^(%d+) (%-?%d+) (%S+)')
-  return {timeout = tonumber(timeout), epoch = tonumber(epoch), flags = flags}
+  return {timeout = timeout + 0, epoch = epoch + 0, flags = flags}
 end
 
 -- Moves the deadline of a member to one session timeout from now. A member that waits for a rebalance has no deadline,
 -- and gets none here (XX).
 local function extend_session(beats, member_id, session)
-  redis.call('ZADD', beats, 'XX', clock() + session.timeout, member_id)
+  redis.call('ZADD', beats, 'XX', string.format('%d', clock() + session.timeout), member_id)
 end

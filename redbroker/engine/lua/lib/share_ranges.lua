@@ -26,12 +26,13 @@ local RANGES_MAX = 1000 -- how many ranges one command has
 -- if the group has not read the partition.
 local function share_of(shares, group)
   local next_offset, in_flight, more = string.match(redis.call('HGET', shares, group) or '', '^(%d+) (%d+)(.*)$')
-  return tonumber(next_offset), tonumber(in_flight), more
+  if not next_offset then return nil end
+  return next_offset + 0, in_flight + 0, more
 end
 
 -- Stores the three values that `share_of` returns.
 local function store_share(shares, group, next_offset, in_flight, more)
-  redis.call('HSET', shares, group, string.format('%.0f %.0f', next_offset, in_flight) .. (more or ''))
+  redis.call('HSET', shares, group, string.format('%.0f %d', next_offset, in_flight) .. (more or ''))
 end
 
 -- Returns whether the flags of a group say that its key `cancelled` is valid.
@@ -42,14 +43,14 @@ end
 -- Parses a stored range. Returns its first offset, last offset, attempts, due time and owner.
 local function read_range(text)
   local first, last, attempts, due, owner = string.match(text, '^(%d+) (%d+) (%d+) (%d+) (.*)$')
-  return tonumber(first), tonumber(last), tonumber(attempts), tonumber(due), owner
+  return first + 0, last + 0, attempts + 0, due + 0, owner
 end
 
 -- Returns the first offset in flight, or nil. Ranges that were deleted stay until their lock has ended.
 local function first_in_flight(held, log_start)
-  local around = redis.call('ZREVRANGEBYSCORE', held, log_start, '-inf', 'LIMIT', 0, 1)[1]
+  local around = redis.call('ZREVRANGEBYSCORE', held, log_start, '-inf', 'LIMIT', '0', '1')[1]
   if around and select(2, read_range(around)) >= log_start then return log_start end
-  local after = redis.call('ZRANGEBYSCORE', held, log_start, '+inf', 'LIMIT', 0, 1)[1]
+  local after = redis.call('ZRANGEBYSCORE', held, log_start, '+inf', 'LIMIT', '0', '1')[1]
   return after and (read_range(after))
 end
 
@@ -58,7 +59,7 @@ local function is_finished(shares, group, held, log_start, offset)
   if offset < log_start then return true end
   local next_offset = share_of(shares, group)
   if not next_offset or offset >= next_offset then return false end
-  local text = redis.call('ZREVRANGEBYSCORE', held, offset, '-inf', 'LIMIT', 0, 1)[1]
+  local text = redis.call('ZREVRANGEBYSCORE', held, offset, '-inf', 'LIMIT', '0', '1')[1]
   return not text or select(2, read_range(text)) < offset
 end
 
@@ -85,9 +86,11 @@ local function store_ranges(held, due, removed, added)
     for at = i, math.min(#added, i + RANGES_MAX - 1) do
       local first, last, attempts, time, owner = unpack(added[at])
       -- All first offsets have the same length, so that ranges that are due at the same time are in order.
-      local text = string.format('%016.0f %.0f %d %.0f ', first, last, attempts, time) .. owner
-      by_offset[#by_offset + 1], by_offset[#by_offset + 2] = string.format('%.0f', first), text
-      by_time[#by_time + 1], by_time[#by_time + 2] = string.format('%.0f', time), text
+      local first_text = string.format('%016d', first)
+      local time_text = string.format(time < 2 ^ 53 and '%d' or '%.0f', time) -- a delay can have any length
+      local text = first_text .. string.format(' %d %d ', last, attempts) .. time_text .. ' ' .. owner
+      by_offset[#by_offset + 1], by_offset[#by_offset + 2] = first_text, text
+      by_time[#by_time + 1], by_time[#by_time + 2] = time_text, text
     end
     redis.call('ZADD', held, unpack(by_offset))
     redis.call('ZADD', due, unpack(by_time))

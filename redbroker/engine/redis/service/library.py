@@ -15,7 +15,7 @@ import re
 from functools import cache
 from typing import NamedTuple
 
-from redbroker.engine.scripts import LUA, Script, all_scripts
+from redbroker.engine.scripts import Script, find_scripts
 
 TOKEN = b"""
 local token
@@ -25,18 +25,19 @@ local function own_token(KEYS) -- with a key, because two shards can be called i
 end
 redis.register_function{function_name = NAME .. 'token', flags = {'no-writes'}, callback = own_token}
 """
-LIBRARY_OVERRIDES = {
-    "in_sync_replicas": b"in_sync_replicas = function() return math.huge end",  # WAIT alone decides
-    "leader_epoch": b"""
-local compare = leader_epoch
-leader_epoch = function(state, epochs, rid, stored, epoch, ...)
-  stored = stored or ''
-  if seen <= epoch and string.find(stored, rid, 1, true) then return compare(state, epochs, rid, rid, epoch, ...) end
-  if not string.find(stored, VERSION, 1, true) then rid = rid .. ' ' .. string.sub(stored, 1, 81) end
-  return compare(state, epochs, rid, false, math.max(epoch, seen), ...)
+FIRST_STATEMENTS = {
+    b"in_sync_replicas": b"do return math.huge end",  # WAIT alone decides
+    b"leader_epoch": b"""
+stored_rid = stored_rid or ''
+if seen <= epoch and string.find(stored_rid, rid, 1, true) then
+  stored_rid = rid
+else
+  if not string.find(stored_rid, VERSION, 1, true) then rid = rid .. ' ' .. string.sub(stored_rid, 1, 81) end
+  stored_rid = false
+  epoch = math.max(epoch, seen)
 end""",
 }
-"""What follows these files of lua/lib/ in a function."""
+"""In the library, these functions of lua/lib/ begin with this code. It uses the names of their parameters."""
 INFO_CALL = re.compile(rb"redis\.call\('INFO', '\w+'\)")
 INFO_FROM_TOKEN = b"('master_replid:' .. own_token(KEYS) .. ' run_id:' .. token)"
 NEED_MEMORY = {"append", "compact_copy", "compact_index", "compact_write"}
@@ -57,7 +58,7 @@ def library() -> Library:
 
     Its name contains a hash of its code. Changed comments do not change it.
     """
-    scripts = [script for script in all_scripts() if INFO_CALL.search(script.source)]
+    scripts = find_scripts(INFO_CALL)
     parts = [TOKEN]
     for script in scripts:
         parts.append(_convert_to_function(script))
@@ -76,14 +77,12 @@ def _convert_to_function(script: Script) -> bytes:
 
     Its calls of INFO are replaced by the library's token: a Lua variable that gets a new value after a failover or a
     restart, as the replication id does. The function takes one more argument, `seen`: the highest leader epoch that the
-    caller has seen. Comment lines are removed, so that changing them does not change the library's hash.
+    caller has seen.
     """
     body = script.source
-    for file_name, override in LIBRARY_OVERRIDES.items():
-        original = (LUA / "lib" / f"{file_name}.lua").read_text("utf-8").encode()
-        body = body.replace(original, original + override)
+    for name, statements in FIRST_STATEMENTS.items():
+        body = re.sub(rb"local function %b\(.*?\)" % name, rb"\g<0> " + statements, body)
     body = INFO_CALL.sub(INFO_FROM_TOKEN, body)
-    body = re.sub(rb"(?m)^ *--.*\n", b"", body)
     return b"local function run(KEYS, ARGV)\nlocal seen = tonumber(table.remove(ARGV))\n%b\nend" % body
 
 
