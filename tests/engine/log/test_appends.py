@@ -1,4 +1,4 @@
-"""Batches that come out of order because an earlier call has failed for a moment."""
+"""Batches that come out of order because an earlier call has failed for a moment, and batches that come alone."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log import appends
+from redbroker.engine.log.appends import PendingBatches
 from redbroker.engine.log.log import Append, Appended, Log
 from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.redis.connection import Connection
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.settings.config import Settings
-from tests.engine.log.logs import a_batch, get, log_at, log_on, put
+from tests.engine.log.logs import a_batch, calls, get, log_at, log_on, put
 from tests.support.clusters import a_master
 from tests.support.servers import Server, started, wait_until
 from tests.support.storages import opened
@@ -217,3 +219,93 @@ async def test_a_batch_may_follow_one_that_was_sent_to_a_worker_that_hangs(
     assert outcomes([await put(log, topic, produced(n)) for n in (2, 1, 2)]) == [ErrorCode.NOT_LEADER_OR_FOLLOWER, 1, 2]
     monkeypatch.setattr(log._appends, "_clock", lambda: asyncio.get_running_loop().time() + appends.WORKER_GONE_S)
     assert outcomes([await put(log, topic, produced(4))]) == [ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER]
+
+
+# --- lone batches -----------------------------------------------------------------------------------------------
+
+NEXT_OFFSET = 2
+
+
+@pytest.fixture
+async def earlier_batches(log: Log, topic: Topic) -> None:
+    """Create the log with one batch, and append another one alone."""
+    for _ in range(NEXT_OFFSET):
+        await put(log, topic, a_batch())
+
+
+@pytest.fixture
+def redis_connection(storage: RedisStorage) -> Connection:
+    [(_, connection)] = storage.masters.list_connections()
+    return connection
+
+
+def submit(log: Log, topic: Topic, **producer: int) -> asyncio.Future[Any]:
+    [result] = log.submit([Append.of(topic, 0, a_batch(**producer))], acks=1, timeout_ms=5_000)
+    return result
+
+
+@pytest.mark.usefixtures("earlier_batches")
+async def test_a_lone_batch_is_written_at_once_and_ends_when_its_reply_is_read(
+    log: Log, topic: Topic, redis_connection: Connection
+) -> None:
+    result = submit(log, topic)
+    [command] = redis_connection.pending
+    assert not redis_connection._unsent and not result.done()
+    while not command.done():  # noqa: ASYNC110 - it must look in each iteration
+        await asyncio.sleep(0)
+    assert result.result().base_offset == NEXT_OFFSET
+
+
+@pytest.mark.usefixtures("earlier_batches")
+async def test_only_the_first_of_several_bursts_needs_a_second_call(valkey: Server, log: Log, topic: Topic) -> None:
+    call_counts = []
+    offsets = []
+    for batch_count in (10, 10, 10, 1, 10):
+        calls_before = calls(valkey, "evalsha")
+        results = await asyncio.gather(*(submit(log, topic) for _ in range(batch_count)))
+        offsets += [result.base_offset for result in results]
+        call_counts.append(calls(valkey, "evalsha") - calls_before)
+    assert call_counts == [2, 1, 1, 1, 2]
+    assert offsets == list(range(NEXT_OFFSET, NEXT_OFFSET + 41))
+
+
+@pytest.mark.usefixtures("earlier_batches")
+async def test_the_reply_to_a_lone_batch_is_not_handled_before_an_earlier_one(
+    storage: RedisStorage, log: Log, topic: Topic
+) -> None:
+    order = []
+    storage.call(b"", "PING").add_done_callback(lambda _: order.append("ping"))
+    group = PendingBatches([a_batch()], done=lambda _: order.append("append"))
+    log.submit_repeated(topic, 0, group, acks=1, timeout_ms=5_000)
+    await until(lambda: len(order) == 2)
+    assert order == ["ping", "append"]
+
+
+@pytest.mark.usefixtures("earlier_batches")
+async def test_an_immediate_failure_is_not_reported_inside_the_call(
+    storage: RedisStorage, log: Log, topic: Topic
+) -> None:
+    await storage.close()
+    result = submit(log, topic)
+    assert not result.done()
+    assert (await result).code is ErrorCode.NOT_LEADER_OR_FOLLOWER
+
+
+@pytest.mark.usefixtures("earlier_batches")
+async def test_a_lone_batch_is_stored_once_if_its_reply_is_lost(
+    valkey: Server, log: Log, topic: Topic, redis_connection: Connection
+) -> None:
+    log_key = log.partitions.get(topic, 0).keys.log
+    result = submit(log, topic, producer_id=7, producer_epoch=0, base_sequence=0)
+    redis_connection.abort(ConnectionError("lost"))
+    assert (await result).base_offset == NEXT_OFFSET
+    assert valkey.command("XLEN", log_key) == NEXT_OFFSET + 1
+
+
+@pytest.mark.usefixtures("earlier_batches")
+async def test_a_lone_batch_is_sent_again_if_redis_has_forgotten_the_script(
+    valkey: Server, log: Log, topic: Topic
+) -> None:
+    valkey.command("SCRIPT", "FLUSH")
+    assert (await submit(log, topic)).base_offset == NEXT_OFFSET
+    assert (await submit(log, topic)).base_offset == NEXT_OFFSET + 1
