@@ -17,7 +17,7 @@ import asyncio
 import functools
 import logging
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Protocol, cast
 
@@ -50,7 +50,7 @@ from redbroker.app.jobs.signature import UnknownCall
 from redbroker.app.jobs.stores import has_only_kafka_apis, uses_workers
 from redbroker.app.jobs.waiting_jobs import WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
-from redbroker.app.sending.handler_call import runs_in_app_loop
+from redbroker.app.sending.handler_call import CURRENT_CALL, runs_in_app_loop
 from redbroker.app.sending.result_buffer import DelayedJob
 from redbroker.base.command_lines import format_command
 from redbroker.base.durations import Duration, parse_time_limit_s, to_seconds
@@ -333,6 +333,11 @@ class Queue(Generic[V]):
         key = key.encode() if isinstance(key, str) else key
         if key is None and self._uses_keys:
             key = self._build_key(value)
+        has_times = delay is not None or at is not None or expires is not None or every is not None or tz != "UTC"
+        has_state = result or unique is not None or unique_until != "end" or skip_if_busy
+        if not (has_times or has_state or headers) and CURRENT_CALL.get() is None:  # most jobs: nothing to check
+            sent = await self._append_job(self.options.get_priority_topic(priority), value, key, ())
+            return SentJob(format_record_position(sent.topic, sent.partition, sent.offset))
         options = check_job_options(
             self.options,
             key=key,
@@ -693,10 +698,10 @@ class Queue(Generic[V]):
         topics = map(self.sender.engine.topics.get, self.options.topics)
         return [None if topic is None else topic.id for topic in topics]
 
-    async def _append_job(self, topic: str, value: V, key: bytes | None, headers: Any) -> Sent:
+    def _append_job(self, topic: str, value: V, key: bytes | None, headers: Any) -> Awaitable[Sent]:
         """Append a job that can start now to its topic, with the app's producer."""
         key_bytes, value_bytes = self.sender.to_bytes(topic, key, value)
-        return await self.sender.store(topic, value_bytes, key_bytes, headers, self._choose_partition(topic, key))
+        return self.sender.store(topic, value_bytes, key_bytes, headers, self._choose_partition(topic, key))
 
     def _choose_partition(self, topic_name: str, key: bytes | None) -> int | None:
         """Choose the partition for a job without a key, by round robin. Otherwise return None: the producer chooses.

@@ -20,6 +20,7 @@ from pydantic.fields import FieldInfo
 from pydantic_core import core_schema, to_json
 
 from redbroker.app.jobs.job import Job
+from redbroker.app.jobs.values.scalar_calls import ScalarCalls
 from redbroker.app.jobs.values.tagged_arguments import TaggedArguments
 from redbroker.app.jobs.values.tagged_json import RefusedValue
 from redbroker.app.jobs.values.value_codec import SERIALIZER_OPTIONS, has_form_as_lists
@@ -62,6 +63,7 @@ class Signature:
         unsent_names = {self._job_parameter, *self.supplied}
         sent_parameters = [parameter for parameter in parameters if parameter.name not in unsent_names]
         self._sent_signature = inspect.Signature(sent_parameters)
+        self._scalar_calls = ScalarCalls(name, sent_parameters)
         self._positional_names = [parameter.name for parameter in sent_parameters if parameter.kind in POSITIONAL_KINDS]
         names_by_kind = {parameter.kind: parameter.name for parameter in parameters}
         self._var_positional = names_by_kind.get(Parameter.VAR_POSITIONAL)  # the name of *args
@@ -167,13 +169,16 @@ class Signature:
     def encode(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
         """Return the value of a job that calls the function with these arguments.
 
-        The JSON is decoded again as a check. Raises TypeError if an argument does not fit, or cannot be stored.
+        Unless all are scalars, the JSON is decoded again as a check. Raises TypeError if an argument does not fit, or
+        cannot be stored.
         """
         # This shortcut names the arguments of a simple call. `name_arguments` handles all others, but is slower.
         arguments = dict(zip(self._positional_names, args, strict=False), **kwargs)
         has_named_all = len(arguments) == len(args) + len(kwargs)
         if not has_named_all or self._var_keyword or self._needs_positions:
             arguments = self.name_arguments(args, kwargs)
+        if scalar_call := self._scalar_calls.encode(arguments):
+            return scalar_call
         call = {"function": self._name, "arguments": arguments}
         serializer = self._adapter.serializer
         for by_alias, round_trip in SERIALIZER_OPTIONS:

@@ -173,14 +173,15 @@ class Sender:
         If a topic of the app was deleted, it is created again. Raises `DeliveryError` if the record cannot be stored,
         and RuntimeError if the app does not run.
         """
-        outbox_sends = self.outbox_sends
+        is_in_handler = CURRENT_CALL.get() is not None
+        outbox_sends = self.outbox_sends if is_in_handler else None
         if outbox_sends is not None:
             return await outbox_sends.add_record(
                 topic, value, key, headers, partition=partition, timestamp_ms=timestamp_ms
             )
         if headers:
             warn_of_forwarded_id(self.app, topic, headers)
-        results = self.results
+        results = self.results if is_in_handler else None
         if results is not None:
             record = await self.encode_bytes(topic, value, key, headers, partition=partition, timestamp_ms=timestamp_ms)
             return await results.add(record)
@@ -188,22 +189,25 @@ class Sender:
             await self._hold_until_started(ProducerRecord(topic, value, key, headers, partition, timestamp_ms))
         producer = await self._prepare_producer(topic)
         timestamp = self.clock.timestamp_ms() if timestamp_ms is None else timestamp_ms
-        fields = {"key": key, "headers": headers, "partition": partition, "timestamp_ms": timestamp}
         try:
             if on_accepted is not None and self.engine.topics.get(topic) is not None:
                 with contextlib.suppress(BufferFullError):
-                    delivery = producer.send_nowait(topic, value, **fields)
+                    delivery = producer.send_nowait(
+                        topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp
+                    )
                     on_accepted()
                     # Keep the batch open for the next handlers: sending one costs more CPU time than a handler.
                     producer._state.gather(topic)
                     return await delivery
-            return await producer.send(topic, value, **fields)
+            return await producer.send(
+                topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp
+            )
         except DeliveryError as error:
             if error.code is not ErrorCode.UNKNOWN_TOPIC_OR_PARTITION or self.engine.topics.get(topic) is not None:
                 raise
         # The send has failed because the topic was deleted. Create it again, and send once more.
         producer = await self._prepare_producer(topic)
-        return await producer.send(topic, value, **fields)
+        return await producer.send(topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp)
 
     async def encode(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> EncodedRecord:
         """Encode a record with the types of its topic, to store it later. Raises `DeliveryError` if it is rejected."""

@@ -32,6 +32,7 @@ import logging
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
@@ -231,7 +232,9 @@ class PartitionQueue:
         `nbytes` is the largest size that the record can have in a batch.
         """
         batch = self.open
-        if batch is None or batch.nbytes + nbytes > self._batch_bytes_max:
+        if batch is None:
+            batch = self._open_batch()
+        elif batch.nbytes + nbytes > self._batch_bytes_max:
             self.close_if_full(nbytes)
             batch = self._open_batch()
         return batch.add(timestamp_ms, key, value, headers, nbytes)
@@ -252,7 +255,7 @@ class PartitionQueue:
         costs more than it saves. A compacted topic gets none, because it needs keys.
         """
         batch = self.open
-        if batch is not None and len(batch) > 1 and batch.has_only_values and not self.topic.compacted:
+        if batch is not None and len(batch.values) > 1 and batch.has_only_values and not self.topic.compacted:
             self._pool.reserve(batch, self._batch_bytes_max - batch.nbytes)
 
     def _open_batch(self) -> Batch:
@@ -323,7 +326,8 @@ class PartitionQueue:
                 if not self._is_open_batch_due(batch, lingered):
                     return
                 self._close(batch)
-            if not self._in_flight:  # the partition may have another master by now
+            # The partition may have another master by now. That is of no account for the producer's only batch.
+            if not self._in_flight and (len(state.incomplete) > 1 or not self._stored_count):
                 self._window = self._find_window()
             # A full window stops only the first batch of this call. Later ones go to Redis in the same request.
             if self._window.free <= 0 and self._in_flight == in_flight_before:
@@ -395,7 +399,7 @@ class PartitionQueue:
         self._in_flight += 1
         self._window.free -= batch.nbytes
         reply = self._append(Append.of(self.topic, self.partition, batch.encoded))
-        reply.add_done_callback(lambda reply: self._handle_reply(batch, reply))
+        reply.add_done_callback(partial(self._handle_reply, batch))
         if config.acks == 0:
             self._complete(batch, UNKNOWN_OFFSET)
 
@@ -409,7 +413,7 @@ class PartitionQueue:
         """Encode the batch, with the next sequence if it has none."""
         if self._state.idempotent and batch.sequence < 0:
             batch.sequence = self._sequence
-            self._sequence = (self._sequence + len(batch)) & SEQUENCE_MASK
+            self._sequence = (self._sequence + len(batch.values)) & SEQUENCE_MASK
         assert self._producer_id is not None
         batch.encode(
             self.topic,
@@ -443,7 +447,7 @@ class PartitionQueue:
             self._backoff.failures = 0
             self._last_error = None
             self._stored_count += 1
-            self._note_stored(batch.number, len(batch), result)
+            self._note_stored(batch.number, len(batch.values), result)
             if result.append_ms >= 0:
                 batch.stamp(result.append_ms)
             self._complete(batch, result.base_offset)
@@ -603,7 +607,7 @@ class PartitionQueue:
     def _complete(self, batch: Batch, base_offset: int) -> None:
         """Remove a stored batch, count its records, complete its deliveries, and release its buffer space."""
         self._remove(batch)
-        self._state.sent[self.topic.name] += len(batch)
+        self._state.sent[self.topic.name] += len(batch.values)
         batch.result.complete(base_offset)
         self._release(batch)
 
