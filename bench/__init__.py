@@ -8,6 +8,7 @@ A benchmark is here because the manual has its figure.
     contenders.py    what is compared; kafka.py, libraries.py and distance.py have more
     delay.py         the proxy that puts 1 ms between two processes
     clients/         load generators: each runs in its own process and prints a JSON object
+    senders/         programs that send one job after another, in turns
     workloads/       run clients with a new contender
     growth/          the workloads of the table of growth
     harness.py       runs all workloads in rounds, and computes the statistics

@@ -19,7 +19,7 @@ from typing import Any, cast
 from rich.console import Console
 
 from bench import harness, machine, page, report
-from bench.contenders import BASELINE, Contender, Copies, Dev, Earlier, Tansu, Voters, Worker
+from bench.contenders import BASELINE, Contender, Copies, Dev, Earlier, EarlierWorker, Tansu, Voters, Worker
 from bench.distance import FarCelery, FarKafka, FarRedis, FarWorker
 from bench.kafka import KAFKA, Kafka
 from bench.libraries import QUEUES, Celery, Quix
@@ -33,7 +33,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--quick", action="store_true", help="one round, small sizes, fewer rows and contenders")
     parser.add_argument("--only", action="append", default=[], metavar="NAME", help="only these workloads or measures")
     parser.add_argument("--contender", action="append", default=[], metavar="NAME", help="only these")
-    parser.add_argument("--earlier", metavar="COMMIT", help="the rows beside Kafka get this commit as their baseline")
+    parser.add_argument("--earlier", metavar="COMMIT", help="also run this commit, beside dev and valkey")
     parser.add_argument("--rounds", type=int, metavar="N", help="rounds of each workload (3; quick: 1)")
     parser.add_argument("--output", type=Path, metavar="FILE", help="write the results to this file")
     parser.add_argument("--note", default="", help="a note to store with the results")
@@ -64,7 +64,11 @@ def main(arguments: list[str]) -> int:
         quick = BASELINE, KAFKA, "valkey", "dev", "quix"
         contenders = [c for c in contenders if c.name in quick or (options.only and c in far)]
     if options.earlier:
-        contenders.append(Earlier(options.earlier))
+        names = [contender.name for contender in contenders]
+        if Dev.name in names:
+            contenders.append(Earlier(options.earlier))
+        if Worker.name in names:
+            contenders.append(EarlierWorker(options.earlier))
     workloads = [w for w in harness.choose(WORKLOADS, options.only) if any(c.name in w.contenders for c in contenders)]
     if options.quick and not options.only:
         workloads = [workload for workload in workloads if not workload.once]

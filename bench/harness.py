@@ -2,6 +2,8 @@
 
 The order of the contenders changes in each round (A B C, B C A, …). So a slow phase of the machine affects all of them.
 Each ratio compares two values of the same round; the result is their median. Ratios are more reliable than values.
+
+In a workload with `turns`, the contenders also alternate within a round, and each ratio compares values of one turn.
 """
 
 from __future__ import annotations
@@ -10,13 +12,14 @@ import contextlib
 import math
 import statistics
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from typing import cast
 
-from bench.contenders import EARLIER, Contender
+from bench.contenders import EARLIER_OF, Contender
 from bench.kafka import KAFKA
 from bench.measures import MEASURES, Measure
-from bench.runs import Sample, Sizes, Workload
+from bench.runs import Sample, Samples, Sizes, Turns, Workload
 
 WARM_UPS_MAX = 6  # times `warm_up_seconds`; transactions need the longest
 FLAT = 0.9
@@ -29,6 +32,7 @@ class Series:
     samples: list[Sample] = field(default_factory=list)
     ratios: list[float] = field(default_factory=list)
     to_kafka: list[float] = field(default_factory=list)
+    to_earlier: list[float] = field(default_factory=list)
 
     @property
     def values(self) -> list[float]:
@@ -47,6 +51,11 @@ class Series:
     def kafka_ratio(self) -> float | None:
         """The median of the ratios to Apache Kafka, or None."""
         return statistics.median(self.to_kafka) if self.to_kafka else None
+
+    @property
+    def earlier_ratio(self) -> float | None:
+        """The median of the ratios to the earlier commit, or None."""
+        return statistics.median(self.to_earlier) if self.to_earlier else None
 
     def cpu_us(self) -> dict[str, float]:
         """The median CPU time per record, by role."""
@@ -92,17 +101,69 @@ def measure(
     for contender in able:
         if contender.warms_up and workload.warm:
             warm_up(workload, contender, sizes, progress)
-    for turn in range(1 if workload.once else rounds):
-        shift = turn % max(1, len(able))
-        found: dict[str, dict[str, Sample]] = {}
-        for contender in able[shift:] + able[:shift]:
-            progress(f"{workload.name}, round {turn + 1} of {rounds}: {contender.name}")
-            try:
-                found[contender.name] = workload.run(contender, sizes)
-            except Exception as error:  # a full run takes long, and goes on without a row
-                failures.append(Failure(workload.name, contender.name, f"{type(error).__name__}: {error}"))
+    for number in range(1 if workload.once else rounds):
+        title = f"{workload.name}, round {number + 1} of {rounds}"
+        found: dict[str, Samples] = {}
+        if workload.turns:
+            progress(title)
+            found = take_turns(workload, able, sizes, failures)
+        else:
+            for contender in rotate(able, number):
+                progress(f"{title}: {contender.name}")
+                with note_failure(workload, contender, failures):
+                    found[contender.name] = cast(Samples, workload.run(contender, sizes))
         add_round(results, workload, found)
     return failures
+
+
+def rotate(contenders: Sequence[Contender], number: int) -> list[Contender]:
+    """Return the order of the contenders in the round or turn with this number."""
+    shift = number % max(1, len(contenders))
+    return [*contenders[shift:], *contenders[:shift]]
+
+
+@contextlib.contextmanager
+def note_failure(workload: Workload, contender: Contender, failures: list[Failure]) -> Iterator[None]:
+    """Catch an exception, and add it to `failures`. A full run takes long, so it goes on without the row."""
+    try:
+        yield
+    except Exception as error:
+        failures.append(Failure(workload.name, contender.name, f"{type(error).__name__}: {error}"))
+
+
+def take_turns(
+    workload: Workload, contenders: Sequence[Contender], sizes: Sizes, failures: list[Failure]
+) -> dict[str, Samples]:
+    """Run one round in short turns, and return the samples by contender. One that fails is added to `failures`."""
+    turns: dict[str, list[Samples]] = {contender.name: [] for contender in contenders}
+    with contextlib.ExitStack() as stack:
+        generators = {}
+        for contender in contenders:
+            generator = cast(Turns, workload.run(contender, sizes))
+            generators[contender] = stack.enter_context(contextlib.closing(generator))
+        for number in range(1 + workload.turns):
+            for contender in rotate(contenders, number):
+                has_failed = len(turns[contender.name]) < number
+                if not has_failed:
+                    with note_failure(workload, contender, failures):
+                        turns[contender.name].append(next(generators[contender]))
+    return {name: combine_turns(taken[1:]) for name, taken in turns.items() if len(taken) > workload.turns}
+
+
+def combine_turns(turns: list[Samples]) -> Samples:
+    """Return one sample for each measure, with the values of all turns and their median."""
+    samples = {}
+    for name in turns[0]:
+        values = [turn[name].value for turn in turns]
+        samples[name] = Sample(statistics.median(values), turns=values)
+    return samples
+
+
+def compute_ratio(sample: Sample, baseline: Sample) -> float:
+    """Divide two samples of a round. If they have turns, return the median of the ratios within each turn."""
+    if not sample.turns:
+        return sample.value / baseline.value
+    return statistics.median(own / other for own, other in zip(sample.turns, baseline.turns, strict=True))
 
 
 def warm_up(workload: Workload, contender: Contender, sizes: Sizes, progress: Callable[[str], None]) -> None:
@@ -118,7 +179,7 @@ def warm_up(workload: Workload, contender: Contender, sizes: Sizes, progress: Ca
             workload.warm(contender, sizes)
             return
         while (seconds := time.monotonic() - began) < WARM_UPS_MAX * sizes.warm_up_seconds:
-            samples = workload.run(contender, sizes)
+            samples = cast(Samples, workload.run(contender, sizes))
             broker_us = sum(sample.cpu_us.get("broker", 0.0) for sample in samples.values())
             if seconds > sizes.warm_up_seconds and broker_us >= FLAT * least_us:
                 return
@@ -126,26 +187,30 @@ def warm_up(workload: Workload, contender: Contender, sizes: Sizes, progress: Ca
 
 
 def add_round(results: Results, workload: Workload, found: dict[str, dict[str, Sample]]) -> None:
-    """Store the samples of one round, with their ratios to the baseline and to Apache Kafka.
+    """Store the samples of one round, with their ratios to the baseline, to Apache Kafka and to an earlier commit.
 
-    If an earlier commit has run, that is the baseline. A contender may lack a measure.
+    A contender may lack a measure.
     """
     for name in workload.measures:
-        first = EARLIER if EARLIER in found else MEASURES[name].baseline
         for contender, samples in found.items():
             if name not in samples:
                 continue
             series = results.setdefault(name, {}).setdefault(contender, Series())
             series.samples.append(samples[name])
-            for other, ratios in ((first, series.ratios), (KAFKA, series.to_kafka)):
+            comparisons = (
+                (MEASURES[name].baseline, series.ratios),
+                (KAFKA, series.to_kafka),
+                (EARLIER_OF.get(contender, ""), series.to_earlier),
+            )
+            for other, ratios in comparisons:
                 baseline = found.get(other, {}).get(name)
                 if baseline and baseline.value and contender != other:
-                    ratios.append(samples[name].value / baseline.value)
+                    ratios.append(compute_ratio(samples[name], baseline))
 
 
 def passes(what: Measure, contender: str, series: Series) -> bool | None:
     """Whether the medians reach the target."""
-    return what.passes(contender, series.median, series.ratio, series.kafka_ratio)
+    return what.passes(contender, series.median, series.ratio, series.kafka_ratio, series.earlier_ratio)
 
 
 def servers_cpu_us(series: Series | None) -> float | None:
@@ -177,6 +242,7 @@ def as_json(results: Results) -> dict[str, object]:
                     "ratio": None if series.ratio is None else round(series.ratio, 3),
                     "ratios": [round(ratio, 3) for ratio in series.ratios],
                     "to_kafka": None if series.kafka_ratio is None else round(series.kafka_ratio, 3),
+                    "to_earlier": None if series.earlier_ratio is None else round(series.earlier_ratio, 3),
                     "cpu_to_kafka": cpu_to_kafka(series, by_contender.get(KAFKA)),
                     "passes": passes(MEASURES[name], contender, series),
                     "cpu_us_per_record": {role: round(us, 3) for role, us in series.cpu_us().items()},

@@ -33,7 +33,7 @@ class Celery(Worker):
     name = "celery"
     title = "Celery on Valkey"
     module = "jobs_celery"
-    packages = ("celery[redis]==5.7.0", "confluent-kafka>=2.10")
+    packages = ("celery[redis]==5.7.0", "hiredis==3.5.0", "confluent-kafka>=2.10")
 
 
 class QueueLibrary(Worker):

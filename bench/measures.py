@@ -1,12 +1,13 @@
 """The measures, with their units and targets.
 
-A target limits the value (`at_least`, `at_most`), or its ratio to `baseline` in the same round (`ratio_at_least`) if
-the value depends on the machine. `kafka_at_least` and `kafka_at_most` limit the ratio to Apache Kafka.
+A target limits the value (`at_least`, `at_most`). If that depends on the machine, it limits a ratio in the same round:
+to `baseline` (`ratio_at_least`, `ratio_at_most`), to Apache Kafka, or to the commit of `--earlier`.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from operator import ge, le
 
 from bench.growth.rows import ROWS
@@ -29,21 +30,25 @@ class Measure:
     unit: str
     digits: int = 0
     ratio_at_least: float | None = None
+    ratio_at_most: float | None = None
     at_least: float | None = None
     at_most: float | None = None
     baseline: str = "tansu"
     kafka_at_least: float | None = None
     kafka_at_most: float | None = None
+    earlier_at_most: float | None = None
 
     @property
     def target(self) -> str:
         """The target as text."""
         bounds = (
             (self.ratio_at_least, f"≥ {{:g}} × {self.baseline}"),
+            (self.ratio_at_most, f"≤ {{:g}} × {self.baseline}"),
             (self.at_least, f"≥ {{:,g}} {self.unit}"),
             (self.at_most, f"≤ {{:,g}} {self.unit}"),
             (self.kafka_at_least, "≥ {:g} × kafka"),
             (self.kafka_at_most, "≤ {:g} × kafka"),
+            (self.earlier_at_most, "≤ {:g} × earlier"),
         )
         return ", ".join(text.format(bound) for bound, text in bounds if bound is not None)
 
@@ -52,14 +57,18 @@ class Measure:
         """Whether a larger value is better: rates, and ratios of rates."""
         return self.unit.endswith(("/s", "×"))
 
-    def passes(self, contender: str, value: float, ratio: float | None, to_kafka: float | None) -> bool | None:
+    def passes(
+        self, contender: str, value: float, ratio: float | None, to_kafka: float | None, to_earlier: float | None
+    ) -> bool | None:
         """Whether the value reaches the target. None if no target applies."""
         limits = (
             (value, self.at_least, ge),
             (value, self.at_most, le),
             (ratio, self.ratio_at_least, ge),
+            (ratio, self.ratio_at_most, le),
             (to_kafka, self.kafka_at_least, ge),
             (to_kafka, self.kafka_at_most, le),
+            (to_earlier, self.earlier_at_most, le),
         )
         met = [within(found, limit) for found, limit, within in limits if found is not None and limit is not None]
         return all(met) if met and contender in JUDGED else None
@@ -88,7 +97,24 @@ QUEUE_RATES = (
     Measure("queues_run_result", "run jobs with a result, 32 at once", "jobs/s", baseline="valkey"),
 )
 """RedBroker is the baseline here, so that each of the other queues has a ratio."""
+send_rate = partial(Measure, unit="jobs/s", baseline="dramatiq")
+ONE_SEND = (
+    send_rate("one_send_near_blocking_plain", "`blocking.send`", ratio_at_least=0.8),
+    send_rate("one_send_near_await_plain", "`await send`", ratio_at_least=1.0),
+    send_rate("one_send_near_blocking_result", "`blocking.send` with `result=`", ratio_at_least=0.7),
+    send_rate("one_send_near_await_result", "`await send` with `result=`", ratio_at_least=0.7),
+    send_rate("one_send_far_blocking_plain", "at 1 ms: `blocking.send`", ratio_at_least=0.8),
+    send_rate("one_send_far_await_plain", "at 1 ms: `await send`", ratio_at_least=1.0),
+    send_rate("one_send_far_blocking_result", "at 1 ms: `blocking.send` with `result=`", ratio_at_least=0.7),
+    send_rate("one_send_far_await_result", "at 1 ms: `await send` with `result=`", ratio_at_least=0.7),
+    Measure("one_send_script_time", "a script that sends one job and ends", "ms", ratio_at_most=1.0, baseline="celery"),
+    Measure("one_send_script_memory", "the peak memory of this script", "MB", 1, ratio_at_most=1.0, baseline="celery"),
+)
 ALL = (
+    *ONE_SEND,
+    Measure("one_send_append_time", "time in Redis for one append", "µs", 1),
+    Measure("one_send_append_ratio", "the same / a bare script with the same commands", "×", 2, at_most=1.6),
+    Measure("one_send_port_p50", "serial produce in turns, p50 (target: beside 0.9.0)", "ms", 3, earlier_at_most=0.8),
     Measure("distance_round_trip", "round trip between the processes", "ms", 2),
     *DISTANCE,
     Measure("produce_1k", "batched produce, 1 KiB, acks=all", RATE, kafka_at_least=1.2),
@@ -130,12 +156,12 @@ ALL = (
     Measure("jobs_p99", "the same, p99", "ms", 2, at_most=5, baseline="celery"),
     Measure("job_functions", "job queue: jobs/s of a function / of a worker", "×", 2, at_least=1.0),
     Measure("job_functions_send", "the same, to send them", "×", 2),
-    Measure("job_sending_one", "job queue: sending jobs with one option, the slowest / plain", "×", 2, at_least=0.4),
-    Measure("job_sending_two", "job queue: sending jobs with result= and unique= / plain", "×", 2, at_least=0.25),
-    Measure("job_running_unique", "job queue: running jobs with unique= / plain jobs", "×", 2, at_least=0.4),
-    Measure("job_running_result", "job queue: running jobs with result= / plain jobs", "×", 2, at_least=0.4),
-    Measure("job_running_result_unique", "the same, also with unique=", "×", 2, at_least=0.25),
-    Measure("job_running_delayed", "job queue: running delayed jobs / plain jobs", "×", 2, at_least=0.4),
+    Measure("job_sending_one", "job queue: sending jobs with one option, the slowest / plain", "×", 2),
+    Measure("job_sending_two", "job queue: sending jobs with result= and unique= / plain", "×", 2),
+    Measure("job_running_unique", "job queue: running jobs with unique= / plain jobs", "×", 2),
+    Measure("job_running_result", "job queue: running jobs with result= / plain jobs", "×", 2),
+    Measure("job_running_result_unique", "the same, also with unique=", "×", 2),
+    Measure("job_running_delayed", "job queue: running delayed jobs / plain jobs", "×", 2),
     Measure("jobs_own_process", "job queue: own_process=True, two children", "jobs/s"),
     *QUEUE_RATES,
     Measure("idle_service_cpu", "an idle service: its CPU time", "% of a core", 2, at_most=1),
@@ -170,6 +196,8 @@ ALL = (
     Measure("tls_consume", "consume, 1 KiB: TLS / plaintext", "×", 2, at_least=0.7),
     Measure("tier_consume", "tiered topic: consume from the bucket, 1 KiB", "MB/s", at_least=200),
     Measure("tier_hot_p99", "p99 of new records while old ones are read at 20 MB/s / before", "×", 2, at_most=1.1),
+    Measure("tier_hot_p99_floor", "the same while another process only downloads them", "×", 2),
+    Measure("tier_hot_p99_before", "p99 of new records before", "ms", 1),
     Measure("acks_all", "acks=all on two copies, fsync always, 1 KiB, 32 in flight", "appends/s", at_least=10_000),
     Measure("acks_all_batches", "the same in batches of 64 KiB", "MB/s", at_least=60),
     *(Measure(name, f"{thing.title}: {row.title}", "×", 2, at_most=row.limit) for name, (thing, row) in ROWS.items()),

@@ -10,7 +10,17 @@ from bench.contenders import BASELINE
 from bench.growth.rows import ROWS
 from bench.kafka import KAFKA
 from bench.libraries import QUEUES
-from bench.measures import DISTANCE, FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKER, MEASURES, QUEUE_RATES, Measure
+from bench.measures import (
+    DISTANCE,
+    FAR_CELERY,
+    FAR_KAFKA,
+    FAR_REDIS,
+    FAR_WORKER,
+    MEASURES,
+    ONE_SEND,
+    QUEUE_RATES,
+    Measure,
+)
 from bench.report import RESULTS, growth_rows, growth_table, number
 
 DOCS = Path(__file__).parent.parent / "docs" / "internals" / "benchmarks.md"
@@ -53,6 +63,8 @@ OTHERS = {
     "streams_takeover": "streams: next result after `kill -9` and reassignment",
     "jobs": "queue: jobs of one process",
     "jobs_p99": "queue: from send to start, p99",
+    "one_send_append_time": "queue: time in Redis to append one job",
+    "one_send_append_ratio": "queue: this time, compared with a bare script that has the same commands",
     "job_functions": "app: jobs of a function, compared with `@queue.worker`",
     "job_functions_send": "app: sending them, compared with a dataclass",
     "job_sending_one": "app: sending jobs with `result=`, `unique=` or a delay, compared with plain jobs",
@@ -86,7 +98,9 @@ OTHERS = {
     "tls_produce": "TLS: produce, 1 KiB, compared with plaintext",
     "tls_consume": "TLS: consume, 1 KiB, compared with plaintext",
     "tier_consume": "tiered topic: consume from the bucket",
+    "tier_hot_p99_before": "tiered topic: p99 of new records before old ones are read",
     "tier_hot_p99": "tiered topic: p99 of new records while old ones are read, compared with before",
+    "tier_hot_p99_floor": "tiered topic: the same while a program without RedBroker downloads the old records",
 }
 LIBRARIES = {BASELINE: "aiokafka", "quix": "Quix Streams", "celery": "Celery"}
 """What the contenders are for the SDK, streams and queues."""
@@ -102,6 +116,10 @@ BESIDE_QUEUES = """\
 One process sends a backlog of jobs that do nothing, and then runs it. Valkey keeps them in memory, and is reached over
 TCP. All queues acknowledge a job after it has run; the others have hiredis and uvloop. Dramatiq runs jobs in threads,
 and always sends one after another. In brackets is how many times faster RedBroker is."""
+ONE_AFTER_ANOTHER = """\
+A web request sends one job, and waits until Redis has it. Here, one process sends one job after another to a Valkey of
+its own, over TCP. Celery and Dramatiq have only a synchronous call, which is also in the rows of `await send`."""
+SENDERS = ("valkey", "celery", "dramatiq")
 FAR_OTHERS = {FAR_KAFKA: "Kafka", FAR_CELERY: "Celery"}
 
 Run = dict[str, Any]
@@ -128,7 +146,8 @@ def markdown() -> str:
     growth = {name: Newest(run, found) for run in runs for name, found in growth_rows(run["measures"]).items()}
     far = newest_distance(runs)
     queues = newest_queues(runs)
-    rows = [*queues.items(), *kafka.items(), *far.items(), *others.items(), *growth.items()]
+    sends = newest_sends(runs)
+    rows = [*sends.items(), *queues.items(), *kafka.items(), *far.items(), *others.items(), *growth.items()]
     return "\n".join(
         [
             "| measure | Apache Kafka | RedBroker | better by | Kafka's CPU time ÷ RedBroker's |",
@@ -142,6 +161,7 @@ def markdown() -> str:
             "|---|--:|--:|--:|",
             *(beside_others(name, found) for name, found in others.items()),
             "",
+            *sends_section(sends),
             *queues_section(queues),
             *growth_section({name: growth[name].contenders for name in ROWS if name in growth}),
             "## Machines",
@@ -177,6 +197,27 @@ def distance_section(results: dict[str, Newest]) -> list[str]:
             cells += value(what, own) if own else "", times(better(what, own["ratio"])) if own and own["ratio"] else ""
         lines.append(f"| {' | '.join(cells)} |")
     return ["## With 1 ms between the processes", "", APART.format(round_trip), "", *lines, ""]
+
+
+def newest_sends(runs: list[Run]) -> dict[str, Newest]:
+    """The newest rows about one send that have RedBroker, Celery and Dramatiq."""
+    try:
+        return {what.name: newest(runs, what.name, *SENDERS) for what in ONE_SEND}
+    except LookupError:
+        return {}
+
+
+def sends_section(results: dict[str, Newest]) -> list[str]:
+    """The lines about one send; none without results."""
+    if not results:
+        return []
+    lines = ["| measure | RedBroker | Celery | Dramatiq | better by | than |", "|---|--:|--:|--:|--:|---|"]
+    for what in ONE_SEND:
+        contenders = results[what.name].contenders
+        values = [value(what, contenders[name]) for name in SENDERS]
+        ratio = times(better(what, contenders["valkey"]["ratio"]))
+        lines.append(f"| {' | '.join([what.title, *values, ratio, what.baseline.title()])} |")
+    return ["## One send", "", ONE_AFTER_ANOTHER, "", *lines, ""]
 
 
 def newest_queues(runs: list[Run]) -> dict[str, Newest]:
@@ -260,6 +301,7 @@ def machines(rows: list[tuple[str, Newest]]) -> list[str]:
     """A row for each day and machine, with the measures and the versions."""
     titles = dict.fromkeys(BESIDE_KAFKA, "beside Kafka") | OTHERS | dict.fromkeys(ROWS, "growth")
     titles |= {what.name: "other job queues" for what in QUEUE_RATES}
+    titles |= {what.name: "one send" for what in ONE_SEND}
     found = dict[tuple[str, str], set[str]]()
     for name, (run, _) in rows:
         about = run["machine"]

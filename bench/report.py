@@ -15,6 +15,7 @@ from bench.measures import MEASURES
 
 RESULTS = Path(__file__).with_name("results")
 QUIET = 0.05  # above this share of CPU time for other work, print a warning
+RATIOS = ("ratio", "to_kafka", "to_earlier")
 MARKS = {True: "✓", False: "✗", None: ""}
 
 
@@ -33,6 +34,7 @@ def print_table(run: dict[str, Any], console: Console) -> None:
         "min … max",
         "× baseline",
         "× kafka",
+        "× earlier",
         "",
         "CPU µs/record: client broker storage",
         "servers × kafka",
@@ -51,7 +53,7 @@ def print_table(run: dict[str, Any], console: Console) -> None:
                 contender,
                 number(found["median"], digits),
                 f"{number(found['min'], digits)} … {number(found['max'], digits)}",
-                *("" if found[ratio] is None else f"{found[ratio]:.2f}" for ratio in ("ratio", "to_kafka")),
+                *("" if found[ratio] is None else f"{found[ratio]:.2f}" for ratio in RATIOS),
                 MARKS[passes],
                 " ".join(f"{cpu[role]:.2f}" for role in ("client", "broker", "storage") if role in cpu),
                 "" if found["cpu_to_kafka"] is None else f"{found['cpu_to_kafka']:.2f}",

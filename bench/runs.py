@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from bench.contenders import Contender, Running
+from bench.servers import build_environment
 
 CLIENT_SECONDS_MAX = 180.0
 
@@ -20,10 +21,14 @@ class ClientError(RuntimeError):
 
 @dataclass
 class Sample:
-    """A measured value. `cpu_us` is the CPU time per record in microseconds, by role (client, broker, storage)."""
+    """A measured value. `cpu_us` is the CPU time per record in microseconds, by role (client, broker, storage).
+
+    If the contenders took turns, `value` is the median of `turns`.
+    """
 
     value: float
     cpu_us: dict[str, float] = field(default_factory=dict)
+    turns: Sequence[float] = ()
 
 
 @dataclass(frozen=True)
@@ -43,6 +48,7 @@ FULL = Sizes(400_000, 1_000_000, 3_000, 600, 2.0, 200_000, 20.0)
 QUICK = Sizes(150_000, 500_000, 1_000, 200, 1.0, 100_000, 5.0)
 
 Samples = dict[str, Sample]
+Turns = Generator[Samples, None, None]
 
 
 def run_client(
@@ -51,8 +57,9 @@ def run_client(
     """Run a load generator in its own process. Returns its output, and the CPU time per record by role."""
     before = running.cpu()
     command = [interpreter, "-m", f"bench.clients.{name}", json.dumps(arguments)]
+    variables = build_environment(running.environment)
     try:
-        done = subprocess.run(command, capture_output=True, text=True, timeout=CLIENT_SECONDS_MAX, check=False)
+        done = subprocess.run(command, capture_output=True, text=True, timeout=CLIENT_SECONDS_MAX, env=variables)
     except subprocess.TimeoutExpired:
         raise ClientError(f"{name} took longer than {CLIENT_SECONDS_MAX:g} s") from None
     if done.returncode:
@@ -71,13 +78,15 @@ class Workload:
 
     warm: contenders that need it warm up before, with the workload or with this function
     once: only one round, and none with --quick, because the function itself compares or takes long
+    turns: the function is a generator that yields after each short turn; a round has so many, after one as a warm-up
     """
 
-    run: Callable[[Contender, Sizes], Samples]
+    run: Callable[[Contender, Sizes], Samples | Turns]
     measures: Sequence[str]
     contenders: Sequence[str] = ("valkey",)
     warm: bool | Callable[[Contender, Sizes], None] = True
     once: bool = False
+    turns: int = 0
 
     @property
     def name(self) -> str:

@@ -12,7 +12,7 @@ import ssl
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from bench.frames import api_versions_request
@@ -54,15 +54,20 @@ def ask_in_sync(port: int) -> bool:
     return b"state=online" in ask(port, b"INFO replication\r\n")
 
 
+def build_environment(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the environment for a measured process, with these variables added."""
+    environment = os.environ | variables
+    environment.pop("PYTHONDONTWRITEBYTECODE", None)  # an installed package has bytecode
+    return environment
+
+
 class Server:
     """A running server process and its temporary folder."""
 
-    def __init__(self, command: Sequence[str], environment: dict[str, str] | None = None) -> None:
+    def __init__(self, command: Sequence[str], environment: Mapping[str, str] | None = None) -> None:
         self.command = [str(word) for word in command]
         self.folder = Path(tempfile.mkdtemp(prefix="redbroker-bench-"))
         self.output = self.folder / "output"
-        variables = os.environ | (environment or {})
-        variables.pop("PYTHONDONTWRITEBYTECODE", None)  # an installed package has bytecode
         self.started = time.perf_counter()
         with self.output.open("wb") as output:
             self.process = subprocess.Popen(
@@ -71,7 +76,7 @@ class Server:
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.STDOUT,
-                env=variables,
+                env=build_environment(environment or {}),
             )
 
     @property

@@ -1,10 +1,11 @@
 """The workloads. Each starts a contender without data, runs clients, and returns one `Sample` per measure."""
 
 from bench.growth.running import GROWTH
-from bench.workloads import beside_kafka, distance, queues, remote, sdk, secure, tiering, voters
+from bench.workloads import beside_kafka, distance, one_send, queues, remote, sdk, secure, tiering, voters
 
 WORKLOADS = (
     *beside_kafka.ALL,
+    *one_send.ALL,
     *distance.ALL,
     *sdk.ALL,
     *queues.ALL,

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 
-from bench.contenders import Contender, Running, valkey
+from bench.contenders import SDK_CONTENDERS, Contender, valkey_over_tcp
 from bench.libraries import QUEUES, QueueLibrary, python
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
-from bench.servers import ask_ping
-from tests.support.servers import free_port
 
 JOBS = 10_000
 JOBS_OF_OTHERS = 1_500
@@ -30,15 +27,13 @@ def queues(contender: Contender, sizes: Sizes) -> Samples:
         count = JOBS
     samples = {}
     for has_results, suffix in SUFFIXES.items():
-        port = free_port()
-        with contextlib.closing(valkey(port, "--appendonly", "no")) as server:
-            server.wait_until(port, ask_ping)
-            load = {"storage": f"redis://127.0.0.1:{port}", "count": count, "results": has_results}
-            figures, _ = run_client(client, Running(), interpreter=interpreter, **load)
+        with valkey_over_tcp(contender) as storage:
+            load = {"storage": storage.storage_url, "count": count, "results": has_results}
+            figures, _ = run_client(client, storage, interpreter=interpreter, **load)
         for step in STEPS:
             samples[f"queues_{step}{suffix}"] = Sample(figures[step]["jobs_per_s"], {"client": figures[step]["cpu_us"]})
     return samples
 
 
 MEASURE_NAMES = [f"queues_{step}{suffix}" for suffix in SUFFIXES.values() for step in STEPS]
-ALL = (Workload(queues, MEASURE_NAMES, ("valkey", *(library.name for library in QUEUES))),)
+ALL = (Workload(queues, MEASURE_NAMES, (*SDK_CONTENDERS, *(library.name for library in QUEUES))),)

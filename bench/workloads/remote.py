@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from bench.contenders import Contender, Running
+from bench.contenders import SDK_CONTENDERS, Contender, Running
 from bench.libraries import application_of
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
 from bench.workloads.sdk import JOBS, direct, sizes_of
@@ -78,9 +78,9 @@ def with_ratios(*names: str) -> list[str]:
 
 
 ALL = (
-    Workload(remote_produce, with_ratios("remote_produce_100", "remote_produce_1k")),
-    Workload(remote_consume, with_ratios("remote_getmany_100", "remote_getmany_1k")),
-    Workload(remote_handler, with_ratios("remote_handler")),
-    Workload(remote_jobs, with_ratios("remote_jobs")),
+    Workload(remote_produce, with_ratios("remote_produce_100", "remote_produce_1k"), SDK_CONTENDERS),
+    Workload(remote_consume, with_ratios("remote_getmany_100", "remote_getmany_1k"), SDK_CONTENDERS),
+    Workload(remote_handler, with_ratios("remote_handler"), SDK_CONTENDERS),
+    Workload(remote_jobs, with_ratios("remote_jobs"), SDK_CONTENDERS),
     Workload(remote_job_sending, ("remote_job_sending",)),
 )

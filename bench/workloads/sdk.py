@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from bench.contenders import BASELINE, Contender
+from bench.contenders import BASELINE, SDK_CONTENDERS, Contender
 from bench.libraries import application_of
 from bench.runs import Sample, Samples, Sizes, Workload, run_client
 from tests.support.postgres import Postgres
@@ -123,7 +123,7 @@ def streams(job: str) -> Workload:
         return {run.__name__: Sample(found["records_per_s"], cpu)}
 
     run.__name__ = f"streams_{job}"
-    return Workload(run, (run.__name__,), ("valkey", "quix"), once=True)
+    return Workload(run, (run.__name__,), (*SDK_CONTENDERS, "quix"), once=True)
 
 
 def streams_takeover(contender: Contender, sizes: Sizes) -> Samples:
@@ -156,22 +156,22 @@ def idle_service(contender: Contender, sizes: Sizes) -> Samples:
     return {name: Sample(value) for name, value in found.items()}
 
 
-BOTH = (BASELINE, "valkey")
+BOTH = (BASELINE, *SDK_CONTENDERS)
 ALL = (
     Workload(sdk_produce, ("sdk_produce_100", "sdk_produce_1k"), BOTH),
     Workload(sdk_consume, ("sdk_getmany_100", "sdk_async_for_100", "sdk_getmany_1k", "sdk_async_for_1k"), BOTH),
-    Workload(batch_handler, ("handler_single", "handler_batch", "handler_batch_gain")),
+    Workload(batch_handler, ("handler_single", "handler_batch", "handler_batch_gain"), SDK_CONTENDERS),
     Workload(after_kill, ("handler_after_kill",)),
     Workload(avro, ("avro_to_json",)),
-    Workload(job_queue, ("jobs", "jobs_p50", "jobs_p99"), ("valkey", "celery")),
+    Workload(job_queue, ("jobs", "jobs_p50", "jobs_p99"), (*SDK_CONTENDERS, "celery")),
     Workload(job_functions, ("job_functions", "job_functions_send")),
     Workload(
         job_running, ("job_running_unique", "job_running_result", "job_running_result_unique", "job_running_delayed")
     ),
     Workload(job_sending, ("job_sending_one", "job_sending_two")),
-    Workload(own_process, ("jobs_own_process",)),
+    Workload(own_process, ("jobs_own_process",), SDK_CONTENDERS),
     Workload(idle_service, ("idle_service_cpu", "idle_service_redis", "idle_service_commands"), warm=False),
-    Workload(outbox, ("outbox_events", "outbox_p99")),
+    Workload(outbox, ("outbox_events", "outbox_p99"), SDK_CONTENDERS),
     Workload(trace, ("trace", "trace_single_found", "trace_single")),
     *map(streams, ("map", "count", "window")),
     Workload(streams_takeover, ("streams_takeover",), once=True),

@@ -116,5 +116,5 @@ def commands(contender: Contender, sizes: Sizes) -> Samples:
 
 ALL = (
     Workload(commands, ("command_alone", "command_storage", "command_login")),
-    Workload(security, ("tls_produce", "tls_consume"), once=True),
+    Workload(security, ("tls_produce", "tls_consume")),
 )

@@ -18,7 +18,10 @@ SETTINGS = {
 
 
 def tiering(contender: Contender, sizes: Sizes) -> Samples:
-    """Copy a topic to the bucket, read it from there, and measure what other clients notice."""
+    """Copy a topic to the bucket, read it from there, and measure what other clients notice.
+
+    The floor is what they notice if another process downloads as much, because the S3 server shares the cores.
+    """
     hot: dict[str, Any] = {"consumers": 1, "records": 1, "record_bytes": 100, "seconds": 4 * sizes.window_seconds}
     with (
         contender.storage() as storage,
@@ -34,10 +37,16 @@ def tiering(contender: Contender, sizes: Sizes) -> Samples:
             reading = pool.submit(run_client, "raw_consume", running, **old, seconds=hot["seconds"] + 2)
             beside, _ = run_client("fan_out", running, **to, topic="hot-beside", **hot)
             reading.result()
+            bucket = {"url": s3.url, "config": s3.environment, "record_bytes": RECORD_BYTES}
+            downloading = pool.submit(run_client, "download", running, **bucket, seconds=hot["seconds"] + 2)
+            floor, _ = run_client("fan_out", running, **to, topic="hot-floor", **hot)
+            downloading.result()
     return {
         "tier_consume": Sample(read["records_per_s"] * RECORD_BYTES / 1e6, cpu),
         "tier_hot_p99": Sample(beside["p99_ms"] / alone["p99_ms"]),
+        "tier_hot_p99_floor": Sample(floor["p99_ms"] / alone["p99_ms"]),
+        "tier_hot_p99_before": Sample(alone["p99_ms"]),
     }
 
 
-ALL = (Workload(tiering, ("tier_consume", "tier_hot_p99"), once=True),)
+ALL = (Workload(tiering, ("tier_consume", "tier_hot_p99", "tier_hot_p99_floor", "tier_hot_p99_before")),)

@@ -13,9 +13,9 @@ def test_each_measure_belongs_to_one_workload() -> None:
     assert sorted(measured) == sorted(MEASURES)
 
 
-def test_an_earlier_commit_is_the_baseline_beside_kafka() -> None:
+def test_an_earlier_commit_has_a_ratio_of_its_own() -> None:
     results: Results = {}
     [workload] = choose(WORKLOADS, ["one_record"])
     values = {"dev": 6, "earlier": 3, "kafka": 12}
     add_round(results, workload, {each: {"one_record": Sample(values[each])} for each in workload.contenders})
-    assert (results["one_record"]["dev"].ratio, results["one_record"]["dev"].kafka_ratio) == (2, 0.5)
+    assert (results["one_record"]["dev"].earlier_ratio, results["one_record"]["dev"].kafka_ratio) == (2, 0.5)

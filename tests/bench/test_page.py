@@ -4,9 +4,20 @@ from __future__ import annotations
 
 from bench.harness import Results, add_round, as_json
 from bench.measures import FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKER
-from bench.page import BEGIN, DOCS, END, distance_section, markdown, newest_distance, newest_queues, queues_section
+from bench.page import (
+    BEGIN,
+    DOCS,
+    END,
+    distance_section,
+    markdown,
+    newest_distance,
+    newest_queues,
+    newest_sends,
+    queues_section,
+    sends_section,
+)
 from bench.runs import Sample
-from bench.workloads import distance, queues
+from bench.workloads import distance, one_send, queues
 
 
 def test_the_page_has_the_newest_results() -> None:
@@ -37,3 +48,14 @@ def test_the_table_of_queues_says_how_many_times_faster_redbroker_is() -> None:
     lines = queues_section(newest_queues([{"measures": as_json(results)}]))
     assert "| measure | RedBroker | Dramatiq | Taskiq | SAQ |" in lines
     assert "| run jobs, 32 at once | 8/s | 2/s (**4.00**) | 4/s (**2.00**) | 16/s (0.50) |" in lines
+
+
+def test_the_table_of_one_send_compares_with_the_other_libraries_even_if_an_earlier_commit_has_run() -> None:
+    results: Results = {}
+    values = {"valkey": 8.0, "earlier-valkey": 1.0, "celery": 2.0, "dramatiq": 4.0}
+    for workload in one_send.ALL:
+        samples = {name: dict.fromkeys(workload.measures, Sample(value)) for name, value in values.items()}
+        add_round(results, workload, samples)
+    lines = sends_section(newest_sends([{"measures": as_json(results)}]))
+    assert "| `blocking.send` | 8/s | 2/s | 4/s | **2.00** | Dramatiq |" in lines
+    assert "| a script that sends one job and ends | 8 ms | 2 ms | 4 ms | 0.25 | Celery |" in lines
