@@ -88,6 +88,7 @@ class Storage(Protocol):
         once: bool = False,
         fail_fast: bool = False,
         on_done: Callable[[PendingReply], object] | None = None,
+        is_followed: bool = False,
     ) -> PendingReply:
         """Run a script on the master of `keys[0]`: all of it, or nothing.
 
@@ -96,6 +97,7 @@ class Storage(Protocol):
 
         `on_done` is added as a callback to the future, and is for a caller that expects no other calls soon. On an idle
         connection, neither the write nor this callback then waits for the next iteration of the event loop.
+        With `is_followed`, it is not written at once, because the caller submits another command and calls `flush`.
         """
 
     def flush(self, slot: int) -> None:

@@ -15,10 +15,11 @@ from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.engine.redis.connection import Connection
 from redbroker.engine.scripts import script
-from redbroker.engine.shares.results import TTL_MS, UNFINISHED_MS
+from redbroker.engine.shares.results import TTL_MS, UNFINISHED_MS, Results
+from redbroker.jobs.early_registration import EarlyRegistration
 from redbroker.wire.records import iter_records
 from tests.support.closing_proxy import ClosingProxy
-from tests.support.clusters import a_master
+from tests.support.clusters import Cluster, a_master
 from tests.support.rewriting_proxy import error, proxy_to
 from tests.support.servers import Server
 
@@ -96,6 +97,33 @@ async def test_with_a_replica_it_is_one_write_and_the_replica_has_the_state(monk
             for _ in range(5):
                 check_states(replica, [await queue.send(b"a", result=True)])
             assert writes == [[APPEND, EARLY]] * 5
+
+
+async def test_in_a_cluster_the_state_follows_the_reply(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    app, queue = declare(cluster.url)
+    async with app.sending():
+        writes = record_writes(monkeypatch)
+        job = await queue.send(b"a", result=True)
+        assert not any(EARLY in scripts for scripts in writes)
+        assert await app.job(job.id).cancel()
+
+
+@pytest.mark.parametrize("reply", [(1, 0), (0, 1), None], ids=["too few replicas", "another offset", "no reply"])
+async def test_the_sender_registers_the_job_again_after(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, reply: tuple[int, int] | None
+) -> None:
+    future = asyncio.get_running_loop().create_future()
+    if reply is not None:
+        future.set_result(reply)
+    follow = EarlyRegistration.follow
+    monkeypatch.setattr(
+        EarlyRegistration, "follow", lambda self, partition, batch, _: follow(self, partition, batch, 1)
+    )
+    monkeypatch.setattr(Results, "register_appended", lambda *_, **__: future)
+    app, queue = declare(valkey.url)
+    async with app.sending():
+        await queue.send(b"first")
+        check_states(valkey, [await queue.send(b"a", result=True)])
 
 
 @pytest.mark.parametrize("policy", ["noeviction", "volatile-lru"])

@@ -431,13 +431,16 @@ class Appends:
                 self._script, keys, args, replicas=replicas, timeout_ms=call.timeout_ms, once=call.once
             )
             reply.add_done_callback(handle_reply)
-        elif is_alone and follower is None:
-            self._storage.run(self._script, keys, args, once=call.once, on_done=handle_reply)
+        elif is_alone:
+            is_followed = follower is not None
+            self._storage.run(self._script, keys, args, once=call.once, on_done=handle_reply, is_followed=is_followed)
         else:
             reply = self._storage.run(self._script, keys, args, once=call.once)
             reply.add_done_callback(handle_reply)
         if follower is not None:
             follower(partition, call.batches[0], replicas)
+            if is_alone:
+                self._storage.flush(partition.slot)
 
     def _handle_reply(
         self, call: AppendCall, call_number: int, is_final: bool, has_waited: bool, reply: PendingReply

@@ -14,11 +14,12 @@
 local high, low, epoch, sequence = struct.unpack('>I4I4hi4', identity)
 local entry = redis.call('HGET', producers, string.format('%08x%08x', high, low))
 local stored_epoch, stored_sequence, offset = string.match(entry or '', '^(%d+) %d+ (%d+):%d+:(%d+)')
-if not offset or tonumber(stored_epoch) ~= epoch or tonumber(stored_sequence) ~= sequence then return -1 end
+if not offset or stored_epoch + 0 ~= epoch or stored_sequence + 0 ~= sequence then return -1 end
 if redis.call('EXISTS', result) == 1 then return -1 end
 
 local _, last = string.find(sent, ',"offset":-1', 1, true)
+sent = string.sub(sent, 1, last - 2) .. offset .. string.sub(sent, last + 1)
 allow_when_full(result) -- the job itself is stored already
-redis.call('HSET', result, 'queue', queue, 'sent', string.sub(sent, 1, last - 2) .. offset .. string.sub(sent, last + 1))
+redis.call('HSET', result, 'queue', queue, 'sent', sent)
 expire(result, ttl_ms, held)
-return tonumber(offset)
+return offset + 0

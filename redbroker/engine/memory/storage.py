@@ -46,6 +46,7 @@ class MemoryStorage:
         once: bool = False,
         fail_fast: bool = False,
         on_done: Callable[[PendingReply], object] | None = None,
+        is_followed: bool = False,
     ) -> PendingReply:
         """Run a script."""
         reply = _run_and_reply_soon(lambda: self.server.run(script, keys, args))

@@ -94,9 +94,11 @@ class PromptCommand(Command):
     `on_done` is an ordinary callback of this future. So it never runs before the callbacks of earlier commands.
     """
 
-    __slots__ = ("is_alone", "on_done")
+    __slots__ = ("is_alone", "is_followed", "on_done")
 
     is_alone: bool
+    is_followed: bool
+    """Whether it is written with the next command, and not at once."""
     on_done: Callable[[PendingReply], object]
 
     def receive(self, reply: Any) -> None:

@@ -123,7 +123,7 @@ class Connection(asyncio.BufferedProtocol):
             self._has_large_segments = True
         if type(command) is PromptCommand:
             command.is_alone = len(pending) == 1
-            if command.is_alone:
+            if command.is_alone and not command.is_followed:
                 self.flush()
                 return
         if not self._flush_scheduled:

@@ -242,6 +242,7 @@ class RedisStorage:
         once: bool = False,
         fail_fast: bool = False,
         on_done: Callable[[PendingReply], object] | None = None,
+        is_followed: bool = False,
     ) -> PendingReply:
         """Run a script on the master of `keys[0]`.
 
@@ -254,6 +255,7 @@ class RedisStorage:
         else:
             command = PromptCommand(loop=loop)
             command.on_done = on_done
+            command.is_followed = is_followed
             command.add_done_callback(on_done)
         if self.service:
             script, args = self.service.translate(command, script, keys, args)
