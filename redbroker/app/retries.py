@@ -279,6 +279,11 @@ def parse_history(record: ConsumerRecord) -> History:
                 timestamp_ms=timestamp_ms,
                 group=headers.get(HEADER_PREFIX + "group", b"").decode(errors="replace"),
             )
+    return _build_first_history(record)
+
+
+def _build_first_history(record: ConsumerRecord) -> History:
+    """Return the history of a record that has no attempts, and is its own origin."""
     return History(
         attempts=0,
         due_ms=0,
@@ -296,10 +301,12 @@ def parse_origin(record: ConsumerRecord) -> History:
     origin that they name. If a handler has passed on the headers of a retry, they describe another record, and are
     ignored.
     """
+    if not record.headers:
+        return _build_first_history(record)
     history = parse_history(record)
     if history.due_ms:  # only retries have a due time
-        return parse_history(record._replace(headers=()))
-    return history._replace(attempts=0)
+        return _build_first_history(record)
+    return history._replace(attempts=0) if history.attempts else history
 
 
 def find_earlier_attempts(record: ConsumerRecord, topic: str) -> History:

@@ -206,14 +206,17 @@ def decode_record(record: ConsumerRecord, key: Serde, value: Serde) -> ConsumerR
 
     Raises DeserializationError, which names the record and the part.
     """
+    topic, partition, offset, timestamp_ms, key_bytes, value_bytes, headers, leader_epoch = record
     part = "key"
     try:
-        decoded_key = (
-            decode_value(key, record.key, record.headers) if type(key) is SchemaSerde else key.decode(record.key)
-        )
+        decoded_key = decode_value(key, key_bytes, headers) if type(key) is SchemaSerde else key.decode(key_bytes)
         part = "value"
-        decoded = record._replace(key=decoded_key, value=decode_value(value, record.value, record.headers))
-        return decoded._replace(headers=remove_schema_ids(record.headers, key, value)) if record.headers else decoded
+        decoded_value = decode_value(value, value_bytes, headers)
+        if headers:
+            headers = remove_schema_ids(headers, key, value)
+        # This runs for each record, and `_replace` takes several times as long.
+        fields = (topic, partition, offset, timestamp_ms, decoded_key, decoded_value, headers, leader_epoch)
+        return tuple.__new__(type(record), fields)
     except Exception as error:
         name = format_record_position(record.topic, record.partition, record.offset)
         # The reason comes first, because listings of failed records show only the start of the message.
