@@ -61,7 +61,8 @@ def get_tracer(api: OpenTelemetry) -> Any:
 
 def has_provider(api: OpenTelemetry) -> bool:
     """Return whether the program has set a tracer provider. It can do that at any time."""
-    return not isinstance(api.trace.get_tracer_provider(), api.trace.ProxyTracerProvider | api.trace.NoOpTracerProvider)
+    trace = api.trace
+    return not isinstance(trace.get_tracer_provider(), (trace.ProxyTracerProvider, trace.NoOpTracerProvider))
 
 
 def make_trace_headers(api: OpenTelemetry) -> EncodedHeaders:

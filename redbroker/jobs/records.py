@@ -51,6 +51,14 @@ def list_priority_topics(queue: str) -> list[str]:
     return [queue if priority == "normal" else f"{queue}.{priority}" for priority in PRIORITIES]
 
 
+def find_header(record: ConsumerRecord | Record, name: str) -> bytes | None:
+    """Return the value of the first header with this name, or None."""
+    for header_name, value in record.headers:
+        if header_name == name:
+            return value
+    return None
+
+
 def read_job_id(record: ConsumerRecord) -> str:
     """Return the id of a job: that in its header, or else the name of its record, such as `mails:0:42`."""
     for name, value in record.headers:
@@ -80,7 +88,7 @@ def wants_result(record: ConsumerRecord | Record) -> bool:
 
 def read_result_keep_ms(record: ConsumerRecord | Record) -> int:
     """Return for how long the result of a job is stored. If its header is empty or invalid, return the default."""
-    header = dict(reversed(record.headers)).get(RESULT_HEADER)  # of several, the first one counts
+    header = find_header(record, RESULT_HEADER)
     if not header or not header.isdigit() or len(header) >= 20:  # no 64-bit integer has so many digits
         return TTL_MS
     return min(JOB_WAIT_MS_MAX, int(header) or TTL_MS)
@@ -88,7 +96,7 @@ def read_result_keep_ms(record: ConsumerRecord | Record) -> int:
 
 def read_sent_ms(record: ConsumerRecord) -> int:
     """Return when a job was sent. For a dead letter that was sent again, that is the time of its new record."""
-    header = dict(reversed(record.headers)).get(SENT_HEADER)  # of several, the first one counts
+    header = find_header(record, SENT_HEADER)
     if not header or not header.isdigit() or len(header) > 14 or is_resent(record.headers):  # a datetime has no more
         return record.timestamp_ms
     return int(header)

@@ -5,13 +5,11 @@ That is after they were logged, traced and stored, so error trackers still see t
 
 from __future__ import annotations
 
-from contextvars import ContextVar
-
-ATTEMPT_ERRORS = ContextVar[list[BaseException] | None]("redbroker_attempt_errors", default=None)
+from redbroker.app.calls.log_fields import CURRENT
 
 
 def release_after_attempt(error: BaseException) -> None:
     """Note an error, so that its frames are freed when the current attempt ends."""
-    errors = ATTEMPT_ERRORS.get()
-    if errors is not None:
-        errors.append(error)
+    fields = CURRENT.get()
+    if fields is not None and fields.errors is not None:
+        fields.errors.append(error)

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from redbroker.app.calls.attempt_errors import ATTEMPT_ERRORS, release_after_attempt
+from redbroker.app.calls.attempt_errors import release_after_attempt
 from redbroker.app.calls.batch_spans import open_batch_span
 from redbroker.app.calls.handler import Arguments, Handler, InChild
 from redbroker.app.calls.log_fields import LogFields, describe_record
@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
+
+RESERVED_NAMES = frozenset(RESERVED_HEADERS)
 
 
 @dataclass
@@ -89,32 +91,36 @@ class Chain:
         `subject` is passed to `work` unchanged, and `span` is None if no span is needed. `job_attempt` is the attempt
         number if the record is a job. For other records it is None, and the number is read from their headers.
         """
-        with LogFields(describe_record, record, self._topic, self._group, job_attempt):
-            api = self._tracing
-            # Without a tracer provider, nothing is recorded. A span is then only needed to pass on a trace from the
-            # headers, or to keep the function out of a trace that is current in the calling task.
-            may_carry_trace = record.headers and has_sender_headers(record)
-            needs_span = api is not None and (
-                batch or may_carry_trace or api.context.get_current() or has_provider(api)
-            )
-            errors: list[BaseException] = []
-            ATTEMPT_ERRORS.set(errors if self._failures is None else None)  # a test keeps them whole
-            try:
-                if not needs_span:
-                    return await work(subject, None)
-                open_span = open_batch_span(batch, self._group) if batch else processing(record, self._group)
-                with open_span as span:
-                    return await work(subject, span)
-            except asyncio.CancelledError:
-                self.counts.interrupted += 1
-                raise
-            except Exception as error:
-                if any(noted is error for noted in errors):
-                    errors.clear()  # it stops the runner, and is yet to be logged
-                raise
-            finally:
-                while errors:
-                    release_frames(errors.pop())
+        api = self._tracing
+        # Without a tracer provider, nothing is recorded. A span is then only needed to pass on a trace from the
+        # headers, or to keep the function out of a trace that is current in the calling task.
+        needs_span = api is not None and (
+            batch or (record.headers and has_sender_headers(record)) or api.context.get_current() or has_provider(api)
+        )
+        errors: list[BaseException] = []
+        fields = LogFields(describe_record, record, self._topic, self._group, job_attempt)
+        fields.begin(errors if self._failures is None else None)  # a test keeps them whole
+        is_collected = False
+        try:
+            if not needs_span:
+                return await work(subject, None)
+            open_span = open_batch_span(batch, self._group) if batch else processing(record, self._group)
+            with open_span as span:
+                return await work(subject, span)
+        except asyncio.CancelledError:
+            self.counts.interrupted += 1
+            raise
+        except GeneratorExit:
+            is_collected = True
+            raise
+        except Exception as error:
+            if id(error) in map(id, errors):
+                errors.clear()  # it stops the runner, and is yet to be logged
+            raise
+        finally:
+            while errors:
+                release_frames(errors.pop())
+            fields.end(is_collected)
 
     def create_handler(
         self,
@@ -156,6 +162,6 @@ def has_sender_headers(record: ConsumerRecord) -> bool:
     """Return whether a record has other headers than those in which the SDK stores the options of a job."""
     # This runs for each record with headers, and a loop is twice as fast as `any`.
     for name, _ in record.headers:  # noqa: SIM110
-        if name not in RESERVED_HEADERS:
+        if name not in RESERVED_NAMES:
             return True
     return False

@@ -155,14 +155,13 @@ class Handler:
         after `timeout_s`. KeyboardInterrupt and a cancellation by the app pass unchanged. Any other `BaseException`,
         such as that of `sys.exit()`, becomes a RuntimeError.
         """
-        task = asyncio.current_task()
-        assert task is not None
         call = HandlerCall(results, self._counts, context)
         token = CURRENT_CALL.set(call)
         try:
             if self._is_bare:  # a shortcut: there is no time limit, and no hook runs in the event loop
                 result = await self._call(value, context)
-                await call.finish()
+                if call.has_open_sends():  # this saves a coroutine for most calls
+                    await call.finish()
                 return result
             time_limit = self._clock.timeout(self._timeout_s) if self._timeout_s else contextlib.nullcontext()
             async with time_limit as call.limit:
@@ -180,18 +179,16 @@ class Handler:
             if isinstance(error, Exception | KeyboardInterrupt):
                 raise
             if isinstance(error, GeneratorExit):
-                is_in_own_task = get_running_loop_or_none() and asyncio.current_task() is task
+                is_in_own_task = get_running_loop_or_none() and CURRENT_CALL.get() is call
                 if not is_in_own_task:
                     raise  # the event loop was closed, and Python garbage collects this coroutine
-            if isinstance(error, asyncio.CancelledError) and task.cancelling() and self._is_cancelled():
+            if isinstance(error, asyncio.CancelledError) and is_task_cancelling() and self._is_cancelled():
                 raise  # the app has cancelled the task
-            while task.cancelling():  # the function has cancelled its own task, which must still store the failure
-                task.uncancel()
+            uncancel_task()  # the function may have cancelled its own task, which must still store the failure
             raise to_ordinary_exception(error).with_traceback(error.__traceback__) from error
         finally:
             call.discard()
             CURRENT_CALL.reset(token)
-            del task  # if an error ends the task, that keeps this frame, and the two would keep each other
 
     def call_in_this_thread(self, value: Any, context: Any) -> Any:
         """Call a synchronous function with its synchronous hooks, without a time limit, and return its result.
@@ -402,6 +399,19 @@ class Handler:
                 f" `{self._context_type.__name__}`. Fix: set a default, or use functools.partial."
             )
         return value, context
+
+
+def is_task_cancelling() -> bool:
+    """Return whether the current task was asked to cancel."""
+    task = asyncio.current_task()
+    return task is not None and task.cancelling() > 0
+
+
+def uncancel_task() -> None:
+    """Withdraw all requests to cancel the current task."""
+    task = asyncio.current_task()
+    while task is not None and task.cancelling():
+        task.uncancel()
 
 
 def is_unstarted_work(result: Any) -> bool:

@@ -37,24 +37,38 @@ DEFAULT_FIELDS = {"topic": "-", "partition": -1, "offset": -1, "group": "-", "at
 
 
 class LogFields:
-    """Within `with`, log records have the fields that `describe(*arguments)` returns. Tasks inherit them."""
+    """Within `with`, log records have the fields that `describe(*arguments)` returns. Tasks inherit them.
 
-    __slots__ = ("_token", "arguments", "describe", "has_ended")
+    It also carries the `errors` of `attempt_errors.py`, because a second context variable would slow down each call.
+    """
+
+    __slots__ = ("_token", "arguments", "describe", "errors", "has_ended")
 
     def __init__(self, describe: Callable[..., dict[str, Any]], *arguments: Any) -> None:
         self.describe = describe
         self.arguments = arguments
         self.has_ended = False
 
-    def __enter__(self) -> None:
+    def begin(self, errors: list[BaseException] | None) -> None:
+        """Make these the current fields, for an attempt that collects its `errors` or, with None, does not."""
+        self.errors = errors
         self._token = CURRENT.set(self)
 
-    def __exit__(self, error_type: object, error: object, trace: object) -> None:
+    def end(self, is_collected: bool) -> None:
+        """Restore the earlier fields, unless Python garbage collects the coroutine of a closed event loop.
+
+        That can happen in another context, where `reset` would raise.
+        """
         self.has_ended = True
-        # GeneratorExit means that Python garbage collects the coroutine of a closed event loop. That can happen in
-        # another context, where `reset` would raise.
-        if error_type is not GeneratorExit:
+        if not is_collected:
             CURRENT.reset(self._token)
+
+    def __enter__(self) -> None:
+        outer = CURRENT.get()
+        self.begin(None if outer is None else outer.errors)
+
+    def __exit__(self, error_type: object, error: object, trace: object) -> None:
+        self.end(is_collected=error_type is GeneratorExit)
 
 
 CURRENT: ContextVar[LogFields | None] = ContextVar("redbroker_log_fields", default=None)

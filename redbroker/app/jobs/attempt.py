@@ -75,7 +75,7 @@ class Attempt:
     async def begin(self, attempt: int) -> bool:
         """Store that the attempt with this number runs. Return False instead if the job was cancelled."""
         may_run = await call_with_retries(
-            lambda: self._store.begin(self._state_id, attempt, self._queue.lock_ms, self._keep_ms, self._delivery)
+            lambda: self._store.begin(self._state_id, attempt, self._queue.lock_ms, self._keep_ms, self._get_delivery())
         )
         return bool(may_run)
 
@@ -155,7 +155,7 @@ class Attempt:
 
         Raises ResultDroppedError if a worker has not stored the result.
         """
-        delivery = self._delivery  # a result that was in time stays so while a failover delays the call
+        delivery = self._get_delivery()  # a result that was in time stays so while a failover delays the call
         if progress := self._unstored_progress:
             await call_with_retries(lambda: self._note(progress=progress))
         await call_with_retries(
@@ -166,11 +166,10 @@ class Attempt:
         self, lock_ms: int = KEEP_LOCK, delay_ms: int = 0, error: str | None = None, progress: bytes = b""
     ) -> bool:
         """Update the state of the job with `Calls.note`, and return whether it should be cancelled."""
-        return await self._store.note(self._state_id, lock_ms, delay_ms, error, progress, self._delivery)
+        return await self._store.note(self._state_id, lock_ms, delay_ms, error, progress, self._get_delivery())
 
-    @property
-    def _delivery(self) -> JobDelivery:
-        """The delivery for a call that is sent now."""
+    def _get_delivery(self) -> JobDelivery:
+        """Return the delivery for a call that is sent now."""
         if self._is_overdue():
             return self._timely_delivery._replace(is_overdue=True)
         return self._timely_delivery

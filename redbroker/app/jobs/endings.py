@@ -74,7 +74,10 @@ class JobEndings:
     ) -> None:
         """Count a job that has ended. With an `attempt`, first store its encoded `result`, or None if cancelled."""
         if attempt is not None:
-            await self._store_result(attempt, record, result)
+            try:
+                await attempt.store_result(result)
+            except ResultDroppedError as reason:
+                self._note_dropped_result(record, reason)
         callback_follows = state == "failed" and self._failure_callbacks.has_callback(record)
         if has_set(record) and not callback_follows:  # otherwise `FailureCallbacks` notifies the set
             await self._sets.report_end(record)
@@ -168,16 +171,13 @@ class JobEndings:
             )
         await self.end(record, "failed", attempt, encode_error(error))
 
-    async def _store_result(self, attempt: Attempt, record: ConsumerRecord, result: bytes | None) -> None:
-        """Store the result of a job. If a worker drops it, count and log that: the job ends nevertheless."""
-        try:
-            await attempt.store_result(result)
-        except ResultDroppedError as reason:
-            self._counts.results_dropped += 1
-            self._log.add(
-                "dropped result",
-                logging.ERROR,
-                "%s has ended, but its result was not stored, so its status says that it has failed. Reason: %s",
-                format_record_position(record.topic, record.partition, record.offset),
-                reason,
-            )
+    def _note_dropped_result(self, record: ConsumerRecord, reason: ResultDroppedError) -> None:
+        """Count and log that a worker has dropped the result of a job. The job ends nevertheless."""
+        self._counts.results_dropped += 1
+        self._log.add(
+            "dropped result",
+            logging.ERROR,
+            "%s has ended, but its result was not stored, so its status says that it has failed. Reason: %s",
+            format_record_position(record.topic, record.partition, record.offset),
+            reason,
+        )

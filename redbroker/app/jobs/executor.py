@@ -11,6 +11,7 @@ import contextvars
 import logging
 from collections import deque
 from functools import partial
+from types import MethodType
 from typing import TYPE_CHECKING
 
 from redbroker.app.calls.permit import START_PERMIT, Permit
@@ -196,7 +197,7 @@ class JobExecutor:
         """
         process = self._processor.process
         lent_slots = self.lent_slots
-        ON_RESULT_WAIT.set(partial(lent_slots.report, job))
+        ON_RESULT_WAIT.set(MethodType(lent_slots.report, job))  # a cheaper `partial`
         record = job.record
         header_names = dict(record.headers) if record.headers else ()  # cheaper than a call for each option
         try:
@@ -230,7 +231,7 @@ class JobExecutor:
         except Exception as error:
             self._supervisor.fail(error)
         finally:
-            ON_RESULT_WAIT.set(None)  # otherwise the job and its task keep each other until a garbage collection
+            job.task = None  # its context has the job, so the two would keep each other until a garbage collection
             if permit is not None:
                 permit.release()
             jobs = self.jobs

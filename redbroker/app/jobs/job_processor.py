@@ -20,7 +20,7 @@ import functools
 import logging
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.outage_rule import EARLY_CALL, Call
@@ -102,7 +102,8 @@ class UnfinishedJob(Exception):
         super().__init__(message)
 
 
-class Callee(NamedTuple):
+@dataclasses.dataclass(frozen=True, slots=True)
+class Callee:
     """A job function with all that `JobProcessor` needs to call it, to encode its result, and to count its attempts."""
 
     name: str
@@ -273,7 +274,7 @@ class JobProcessor:
             return
         if attempt is not None:
             self._warn_if_cancel_expired(record)
-        if job.is_overdue:
+        if job.is_overdue():
             await job.confirm_lock()
         if EXPIRES_HEADER in header_names and self.has_expired(job):  # the requests so far may have waited for Redis
             await self.expire(job)
@@ -382,7 +383,7 @@ class JobProcessor:
             job.record,
             job.partition.member_id,
             job.attempt,
-            is_overdue=lambda: job.is_overdue,
+            is_overdue=job.is_overdue,
         )
 
     def _warn_of_unstored_result(self, callee: Callee, record: ConsumerRecord, reason: str) -> None:

@@ -58,7 +58,7 @@ RENEWED = Outcome("renew")
 class LockedJob:
     """A job that this process has locked in the share group. It first waits in memory, and then runs.
 
-    `task` is the task that runs the job, or None while it waits. `since_s` is the time of the event loop at which the
+    `task` is the task that runs the job, or None if none does. `since_s` is the time of the event loop at which the
     job began to wait; once it runs, it is the time at which it began to run. The lock was taken or last renewed no
     earlier than `renewed_s`, by the app's clock. `follows_expired_lock` says that the lock before this one has
     expired, for example because its process died.
@@ -87,16 +87,15 @@ class LockedJob:
         """Whether this process still holds the job: it is neither finished nor lost."""
         return self.partition.jobs.get(self.record.offset) is self
 
-    @property
     def is_overdue(self) -> bool:
-        """Whether another process may have the job by now: its lock has ended, or this one has seemed to be gone."""
+        """Return whether another process may have the job: its lock has ended, or this one has seemed to be gone."""
         partition = self.partition
         age_s = partition.now_s() - self.renewed_s
         return age_s >= partition.lock_s or partition.may_have_lost(age_s)
 
     async def confirm_lock(self) -> None:
         """Renew the lock if it is overdue. Call this in the job's task, which is cancelled if the lock is lost."""
-        if not self.is_overdue:
+        if not self.is_overdue():
             return
         await self.partition.renew_before_start(self)
         if not self.is_locked:
@@ -108,8 +107,9 @@ class LockedJob:
         `ending` is "accept" if the job is done, "release" if its attempt has failed, or "return" to put it back without
         losing an attempt. `delay_ms` is the time after which a released or returned job can be locked again.
         """
-        if self.is_locked:
-            self.partition.finish(self.record.offset, ending, delay_ms)
+        offset = self.record.offset
+        if self.partition.jobs.get(offset) is self:  # this runs for each job, so it saves the call of `is_locked`
+            self.partition.finish(offset, ending, delay_ms)
 
     def abandon(self) -> None:
         """Forget the job without acknowledging it. Its lock then expires, and a process locks the job again."""
@@ -229,7 +229,8 @@ class LockedPartition:
     def finish(self, offset: int, ending: Ending, delay_ms: int = 0) -> None:
         """Remove a job from `jobs`, and queue its acknowledgement. A background task sends it."""
         job = self.jobs.pop(offset)
-        self._oldest_renewal_s = min(self._oldest_renewal_s, job.renewed_s)
+        if job.renewed_s < self._oldest_renewal_s:  # this runs for each job, and `min` is slow
+            self._oldest_renewal_s = job.renewed_s
         self._unacknowledged[offset] = ACCEPTED if ending == "accept" else Outcome(ending, delay_ms)
         if self._send_task is None:
             self._send_task = asyncio.get_running_loop().create_task(self._send_acknowledgements())
@@ -296,8 +297,8 @@ class LockedPartition:
         backoff = Backoff(RETRY_S, RETRY_S_MAX)
         self._late_jobs.add(job)
         try:
-            while job.is_locked and (job.is_overdue or self._is_being_read):
-                if not job.is_overdue:
+            while job.is_locked and (job.is_overdue() or self._is_being_read):
+                if not job.is_overdue():
                     self._late_jobs.add(job)
                     await asyncio.sleep(SEND_INTERVAL_S)
                     continue

@@ -130,7 +130,7 @@ class TransactionalHandler:
                 )
             _check_not_abandoned(outer_call)  # after a stop, a send would start the app again
             _flush(db)
-            if call.has_open_sends or self._has_result(result):
+            if call.has_open_sends() or self._has_result(result):
                 self._declared.sender.calls.run(lambda: self._finish_sends(call, context, result))
 
     async def _call_async(self, db: Any, value: Any, context: Any) -> None:

@@ -97,9 +97,8 @@ class HandlerCall:
         """Whether the handler has returned, has failed or was cancelled."""
         return self._has_returned
 
-    @property
     def has_open_sends(self) -> bool:
-        """Whether `finish` has a send to run, or to wait for."""
+        """Return whether `finish` has a send to run, or to wait for."""
         return bool(self._unawaited_sends or self._running_count)
 
     def add(self, calls: AppLoop, send: Callable[[], Coroutine[Any, Any, T]]) -> Coroutine[Any, Any, T]:
