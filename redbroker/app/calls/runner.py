@@ -24,7 +24,7 @@ class Runner(ABC):
     """
 
     kind: ClassVar[Literal["subscription", "queue", "outbox", "streams"]]
-    """Tells the runners apart. `isinstance` would need their classes, and an app imports only those that it runs."""
+    """What the runner runs. `isinstance` would need their classes, and an app imports only those that it runs."""
     name = "The app"
     """Begins its log lines, as in "Queue mails"."""
     lag_keys = ("lag_records", "lag_s")
