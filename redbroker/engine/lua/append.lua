@@ -196,8 +196,8 @@ if appended > 0 then
   local batches = old_batches + appended
   local batches_text = string.format('%d', batches)
   if time_at then
-    local time_text = string.format(time < EXACT_MAX and '%d' or '%.17g', time) -- a producer can send any timestamp
-    redis.call('HSET', state, 'next', end_text, 'written', written_text, 'batches', batches_text, 'time', time_text,
+    if time < EXACT_MAX then time = string.format('%d', time) end -- a producer can send a timestamp that overflows %d
+    redis.call('HSET', state, 'next', end_text, 'written', written_text, 'batches', batches_text, 'time', time,
       'time_at', time_at)
   else
     redis.call('HSET', state, 'next', end_text, 'written', written_text, 'batches', batches_text)
