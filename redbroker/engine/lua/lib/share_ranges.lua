@@ -101,5 +101,6 @@ end
 -- Scripts also use it to publish a change of a job or of the schedules.
 local function announce_free(free, text)
   local seconds, microseconds = unpack(redis.call('TIME'))
-  announce(free, text or 0, string.format('%d%06d', seconds, microseconds))
+  local six_digits = string.sub('00000' .. microseconds, -6)
+  announce(free, text or '0', seconds .. six_digits)
 end
