@@ -116,7 +116,7 @@ def one_send_script(contender: Contender, sizes: Sizes) -> Turns:
 def one_send_append(contender: Contender, sizes: Sizes) -> Samples:
     """Measure the time in Redis for one append. The client itself takes turns with a bare script."""
     with valkey_over_tcp(contender) as storage:
-        figures, _ = run_client("append_script", storage, storage=storage.storage_url, turns=2 * TURNS)
+        figures, _ = run_client("floors.append_script", storage, storage=storage.storage_url, turns=2 * TURNS)
     return {"one_send_append_time": Sample(figures["real_us"]), "one_send_append_ratio": Sample(figures["ratio"])}
 
 

@@ -38,7 +38,7 @@ def tiering(contender: Contender, sizes: Sizes) -> Samples:
             beside, _ = run_client("fan_out", running, **to, topic="hot-beside", **hot)
             reading.result()
             bucket = {"url": s3.url, "config": s3.environment, "record_bytes": RECORD_BYTES}
-            downloading = pool.submit(run_client, "download", running, **bucket, seconds=hot["seconds"] + 2)
+            downloading = pool.submit(run_client, "floors.download", running, **bucket, seconds=hot["seconds"] + 2)
             floor, _ = run_client("fan_out", running, **to, topic="hot-floor", **hot)
             downloading.result()
     return {
