@@ -97,6 +97,7 @@ INTERNALS = {
     "redbroker/app/outbox/sqlalchemy_internals.py": "sqlalchemy, aiosqlite",
     "redbroker/base/python_internals.py": "asyncio, atexit, concurrent.futures",
     "redbroker/broker/http/server.py": "uvicorn",
+    "redbroker/client/tracing.py": "opentelemetry",
     "redbroker/engine/memory/server.py": "fakeredis",
 }
 """The one module that may use what a library does not publish. Its tests fail if the library changes that."""

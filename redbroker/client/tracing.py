@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import importlib
+import os
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -59,9 +60,18 @@ def get_tracer(api: OpenTelemetry) -> Any:
     return api.trace.get_tracer("redbroker")
 
 
+@functools.cache
+def _is_provider_in_environment() -> bool:
+    return "OTEL_PYTHON_TRACER_PROVIDER" in os.environ
+
+
 def has_provider(api: OpenTelemetry) -> bool:
     """Return whether the program has set a tracer provider. It can do that at any time."""
     trace = api.trace
+    # Without a provider, `get_tracer_provider` searches the environment each time, which is slow. If a later
+    # OpenTelemetry lacks this private name, only the shortcut is lost.
+    if getattr(trace, "_TRACER_PROVIDER", "unknown") is None and not _is_provider_in_environment():
+        return False
     return not isinstance(trace.get_tracer_provider(), (trace.ProxyTracerProvider, trace.NoOpTracerProvider))
 
 

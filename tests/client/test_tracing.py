@@ -217,6 +217,14 @@ async def test_a_batch_has_one_span_with_a_link_to_each_trace(exporter: InMemory
     assert b"%016x" % own_id(span) in (dict(sent.headers)["traceparent"] or b"")
 
 
+def test_a_provider_counts_from_when_it_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
+    api = tracing.load_opentelemetry()
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", None)
+    assert not tracing.has_provider(api)
+    monkeypatch.setattr(trace, "_TRACER_PROVIDER", TracerProvider())
+    assert tracing.has_provider(api)
+
+
 async def test_without_a_provider_only_a_record_with_headers_costs_a_span(monkeypatch: pytest.MonkeyPatch) -> None:
     spans = []
     monkeypatch.setattr(trace, "get_tracer_provider", trace.ProxyTracerProvider)
