@@ -231,7 +231,7 @@ async def test_a_queue_that_only_waits_for_another_keeps_its_order(caplog: pytes
     reports = [queue.function(name=name)(report) for name in "abc"]
     async with app.test():
         await asyncio.gather(*map(call, reports, range(3)))
-    assert events[:3] == [0, 1, 0]
+    assert events[:3] in ([0, 1, 0], [0, 1, 1])  # the third job begins only when one has ended
     assert sorted(events) == [0, 0, 1, 1, 2, 2]
     assert not list_warnings(caplog)
 
