@@ -7,6 +7,7 @@ last commit of a consumer could fail. Debian 12 has Python 3.11.2.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import sys
 from types import TracebackType
 
@@ -46,3 +47,10 @@ def _make_timeout(seconds: float | None) -> asyncio.Timeout:
 
 
 timeout = asyncio.timeout if sys.version_info >= (3, 11, 4) else _make_timeout  # noqa: TID251
+
+
+async def wait_for_event(event: asyncio.Event, timeout_s: float) -> None:
+    """Wait until the event is set, or `timeout_s` has passed."""
+    with contextlib.suppress(TimeoutError):
+        async with timeout(timeout_s):
+            await event.wait()

@@ -8,8 +8,7 @@ import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
 
-import anyio
-
+from redbroker.base.anyio_scopes import shield_from_scopes
 from redbroker.base.background import cancel_and_wait
 
 log = logging.getLogger(__name__)
@@ -26,7 +25,7 @@ class Lifetime(contextlib.AsyncExitStack):
         """Await `close()` at the end of the `async with` block, shielded from cancellation."""
 
         async def close_shielded() -> None:
-            with anyio.CancelScope(shield=True):
+            with shield_from_scopes():
                 await close()
 
         self.push_async_callback(close_shielded)

@@ -11,8 +11,7 @@ from collections.abc import Awaitable, Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, TypeVar
 
-import anyio.lowlevel
-
+from redbroker.base import anyio_scopes
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.storage_url import embedded_directory, is_embedded, is_kafka
@@ -54,7 +53,7 @@ async def connect(settings: Settings, lifetime: Lifetime) -> RedisStorage:
     if is_kafka(settings.storage_url):
         raise SettingsError("This needs Redis, but storage_url begins with kafka://; fix: use the URL of Redis.")
     preload(settings)
-    await anyio.lowlevel.checkpoint()  # makes anyio import its asyncio backend now, before any timeout runs
+    anyio_scopes.preload_backend()
     if is_embedded(settings.storage_url):
         url = await _start_embedded(settings, lifetime)
         no_login = dict.fromkeys(("storage_username", "storage_password_file", "credential_provider"))

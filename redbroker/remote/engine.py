@@ -7,9 +7,9 @@ from collections.abc import AsyncIterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
-import anyio.lowlevel
 import orjson
 
+from redbroker.base import anyio_scopes
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.units import format_count
@@ -100,7 +100,7 @@ class RemoteEngine:
     @contextlib.asynccontextmanager
     async def open(cls, settings: Settings, brokers: Brokers) -> AsyncIterator[RemoteEngine]:
         """Connect and log in. The end of the block closes `brokers`."""
-        await anyio.lowlevel.checkpoint()  # anyio imports its code for asyncio at its first use
+        anyio_scopes.preload_backend()
         async with Lifetime() as lifetime:
             lifetime.callback(brokers.close)
             await brokers.open()

@@ -11,7 +11,7 @@ from tests.support.servers import Server
 
 pytestmark = pytest.mark.system
 
-LIBRARIES = {"anyio", "fastcrc", "hiredis", "opentelemetry", "orjson", "pydantic", "pydantic_core", "typing_extensions"}
+LIBRARIES = {"fastcrc", "hiredis", "opentelemetry", "orjson", "pydantic", "pydantic_core", "typing_extensions"}
 THEIR_DEPENDENCIES = {"annotated_types", "idna", "importlib_metadata", "sniffio", "typing_inspection", "zipp"}
 """Which of these are loaded depends on the versions of the libraries."""
 
@@ -84,7 +84,7 @@ def test_a_sender_loads_no_runners_although_it_declares_their_functions(valkey: 
 
 def test_a_plain_handler_loads_its_runner_at_the_start_and_no_other(valkey: Server) -> None:
     modules = list_loaded_modules(HANDLER + SUCCEED_AND_FAIL, valkey)
-    check_packages(modules, {*LIBRARIES, "re2"}, HANDLER_PACKAGES)
+    check_packages(modules, {*LIBRARIES, "anyio", "re2"}, HANDLER_PACKAGES)
     assert modules & (OF_HANDLERS | OF_JOBS | OF_WORKERS) == OF_HANDLERS
 
 

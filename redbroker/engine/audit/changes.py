@@ -14,6 +14,7 @@ that wait, but leaves them for a worker.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import getpass
 import logging
@@ -23,11 +24,11 @@ import socket
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-import anyio
 import orjson
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import wait_for_event
 from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import MetaKeys, SecurityKeys
 from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
@@ -105,7 +106,7 @@ class Changes:
         self._storage = storage
         self._keys = keys
         self._settings = settings
-        self._changed = anyio.Event()
+        self._changed = asyncio.Event()
         self._unlogged = UnloggedChanges(storage, keys)
         self.author = ""
         self.api = "sdk"
@@ -164,9 +165,8 @@ class Changes:
 
         The limit is `metadata_refresh_ms`, times the interval multiplier of a large cluster.
         """
-        with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self.interval_multiplier()):
-            await self._changed.wait()
-        self._changed = anyio.Event()
+        await wait_for_event(self._changed, self._settings.metadata_refresh_ms / 1000 * self.interval_multiplier())
+        self._changed = asyncio.Event()
 
 
 async def record_without_engine(storage: Storage, settings: Settings, change: str, **details: str | int) -> None:

@@ -18,12 +18,13 @@ from collections import deque
 from itertools import islice
 from typing import TYPE_CHECKING, NamedTuple
 
-import anyio
 import orjson
 
+from redbroker.base.anyio_scopes import shield_from_scopes
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
@@ -199,9 +200,10 @@ class StoredAudit:
 
     async def finish(self) -> None:
         """Store the last lines, also if the task is cancelled."""
-        with anyio.move_on_after(FINISH_TIMEOUT_S, shield=True):
-            while self.waiting_count and await self.send():
-                pass
+        with shield_from_scopes(), contextlib.suppress(TimeoutError):
+            async with timeout(FINISH_TIMEOUT_S):
+                while self.waiting_count and await self.send():
+                    pass
         if self.waiting_count:
             log.warning(
                 "%d lines of the audit log are not in Redis, so the console will not show them.", self.waiting_count

@@ -7,14 +7,14 @@ all changes since then, everything is read: it was trimmed, or Redis has come ba
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-import anyio
-
 from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import wait_for_event
 from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
 from redbroker.engine.scripts import script
 
@@ -37,7 +37,7 @@ class Follower:
         self._script_name = reader
         self._script_keys = keys
         self._position: bytes | int = NO_POSITION
-        self._read_lock = anyio.Lock()
+        self._read_lock = asyncio.Lock()
         self._call_count = 0  # how often `_catch_up` was called
         self._last_served_call = 0  # calls up to this number began before the latest read, and use its result
         self._read_error: KafkaError | None = None
@@ -53,6 +53,7 @@ class Follower:
         call_number = self._call_count
         async with self._read_lock:
             if call_number > self._last_served_call or not shared:
+                await asyncio.sleep(0)  # so that calls of the same iteration of the event loop share this read
                 calls_before_read = self._call_count
                 error = None
                 try:
@@ -88,7 +89,7 @@ class NotifiedFollower(Follower, ABC):
     def __init__(self, storage: Storage, reader: str, keys: tuple[bytes, ...], settings: Settings) -> None:
         super().__init__(storage, reader, keys)
         self._settings = settings
-        self._changed = anyio.Event()
+        self._changed = asyncio.Event()
         self.interval_multiplier: IntervalMultiplier = get_default_multiplier
         self._current_multiplier = 1.0  # the multiplier of the current interval between polls
 
@@ -112,12 +113,11 @@ class NotifiedFollower(Follower, ABC):
         """
         self._current_multiplier = self.interval_multiplier()
         while True:
-            with anyio.move_on_after(self._settings.metadata_refresh_ms / 1000 * self._current_multiplier):
-                await self._changed.wait()
-            self._changed = anyio.Event()
+            await wait_for_event(self._changed, self._settings.metadata_refresh_ms / 1000 * self._current_multiplier)
+            self._changed = asyncio.Event()
             succeeded = await self._poll()
             self._current_multiplier = self.interval_multiplier() if succeeded else 1.0
-            await anyio.sleep(self.gap_s)
+            await asyncio.sleep(self.gap_s)
 
     @abstractmethod
     async def _poll(self) -> bool:

@@ -6,18 +6,19 @@ processes store nothing.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 from collections.abc import Collection, Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING
 
-import anyio
 import orjson
 
 from redbroker.base.command_lines import format_command
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.engine.scripts import script
 from redbroker.settings.config import DEFAULTS
 from redbroker.settings.kafka_configs.tables import RULES
@@ -98,12 +99,13 @@ class OwnRules:
                 )
             except KafkaError as error:
                 log.debug("The own rules were not published: %s", error)
-            await anyio.sleep(RENEW_S)
+            await asyncio.sleep(RENEW_S)
 
     async def _leave(self, field: str) -> None:
         """Delete this process's entry. Give up after an error or `LEAVE_S`, because it expires anyway."""
-        with contextlib.suppress(KafkaError), anyio.move_on_after(LEAVE_S):
-            await self._storage.call(self._key, "HDEL", self._key, field, fail_fast=True)
+        with contextlib.suppress(KafkaError, TimeoutError):
+            async with timeout(LEAVE_S):
+                await self._storage.call(self._key, "HDEL", self._key, field, fail_fast=True)
 
 
 @lru_cache(1_000)

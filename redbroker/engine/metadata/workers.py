@@ -15,17 +15,17 @@ unavailable (LISTENER_NOT_FOUND).
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import secrets
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeVar
 
-import anyio
-import anyio.lowlevel
 import orjson
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
+from redbroker.base.timeouts import timeout, wait_for_event
 from redbroker.engine.metadata.features import (
     CERTIFICATE,
     LEVELS_OF_OLD_WORKERS,
@@ -102,8 +102,8 @@ class Workers:
         self._listed: dict[int, Worker] = {}  # what Redis has at `_version`
         self._gone_since_s: dict[Worker, float] = {}  # when each worker has left
         self._version = b""
-        self._changed = anyio.Event()
-        self._refresh_lock = anyio.Lock()
+        self._changed = asyncio.Event()
+        self._refresh_lock = asyncio.Lock()
 
     @property
     def node_id(self) -> int:
@@ -163,7 +163,7 @@ class Workers:
                         partitions.append(partition)
                     checked_count += 1
                     if checked_count % KEYS_AT_ONCE == 0:
-                        await anyio.lowlevel.checkpoint()
+                        await asyncio.sleep(0)  # let other tasks run
                 cache[key] = partitions
             led_partitions += ((topic, partition) for partition in partitions)
         return led_partitions
@@ -261,7 +261,7 @@ class Workers:
         """
         if await self._storage.rejections():
             self._note_hindrance()
-        return anyio.current_time() < self._hindered_until_s
+        return asyncio.get_running_loop().time() < self._hindered_until_s
 
     async def find_missing(self) -> dict[str, int]:
         """Return the workers that were killed or cannot reach Redis: the time of their last heartbeat, by address.
@@ -413,11 +413,10 @@ class Workers:
         settings = self._settings
         while True:
             interval_ms = self.heartbeat_ms if self._own_worker else settings.metadata_refresh_ms
-            with anyio.move_on_after(interval_ms / 1000):
-                await self._changed.wait()
-            self._changed = anyio.Event()
+            await wait_for_event(self._changed, interval_ms / 1000)
+            self._changed = asyncio.Event()
             try:
-                with anyio.fail_after(settings.worker_timeout_ms / 1000):
+                async with timeout(settings.worker_timeout_ms / 1000):
                     await self.refresh()
             except (KafkaError, TimeoutError) as error:
                 log.debug("The heartbeat has failed. The last known workers stay in use: %s", error)
@@ -428,7 +427,7 @@ class Workers:
 
     def _note_hindrance(self) -> None:
         """Remember for `worker_timeout_ms` that Redis could not store heartbeats."""
-        self._hindered_until_s = anyio.current_time() + self._settings.worker_timeout_ms / 1000
+        self._hindered_until_s = asyncio.get_running_loop().time() + self._settings.worker_timeout_ms / 1000
 
     def _features(self) -> Levels:
         """Return the features that this worker publishes, as sorted pairs of a name and a number.
@@ -449,7 +448,7 @@ class Workers:
         """Send clients to the other workers if no Redis master has replied for `worker_timeout_ms`."""
         own_worker = self._own_worker
         last_reply_s = max(self._heartbeat_s, self._storage.last_reply_s)
-        silent_s = anyio.current_time() - last_reply_s
+        silent_s = asyncio.get_running_loop().time() - last_reply_s
         if own_worker is None or self._replaced or silent_s < self._settings.worker_timeout_ms / 1000:
             return
         others = [worker for worker in self._live.workers if worker.node_id != own_worker.node_id]
@@ -480,7 +479,7 @@ class Workers:
                 NODES_MAX,
             ),
         )
-        self._heartbeat_s = anyio.current_time()
+        self._heartbeat_s = asyncio.get_running_loop().time()
         if status == b"replaced" and self._own_worker is own_worker:
             self._replaced = True
             log.error(
@@ -496,7 +495,7 @@ class Workers:
     def _forget_gone(self) -> None:
         """Stop reporting the workers that left more than `GONE_S` ago."""
         # Keep reporting this worker itself, even if it is cut off from Redis: clients may be unable to reach another.
-        now = anyio.current_time()
+        now = asyncio.get_running_loop().time()
         self._gone_since_s = {
             worker: since
             for worker, since in self._gone_since_s.items()
@@ -542,7 +541,7 @@ class Workers:
         self._forget_gone()
         live = {worker.node_id: worker for worker in self._live.workers}
         departed = [worker for worker in before.workers if live.get(worker.node_id) != worker]
-        self._gone_since_s |= dict.fromkeys(departed, anyio.current_time())
+        self._gone_since_s |= dict.fromkeys(departed, asyncio.get_running_loop().time())
         self._gone_since_s = {
             worker: since for worker, since in self._gone_since_s.items() if live.get(worker.node_id) != worker
         }
