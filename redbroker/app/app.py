@@ -34,7 +34,6 @@ from redbroker.app.jobs.limits.parsing import parse_limit
 from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
-from redbroker.app.jobs.sets.job_set import JobSet
 from redbroker.app.retries import Retry
 from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import runs_in_app_loop
@@ -54,6 +53,7 @@ if TYPE_CHECKING:
     from typing_extensions import TypeForm
 
     from redbroker.app.declarations import streams
+    from redbroker.app.jobs.sets import job_set as sets
     from redbroker.app.outbox.inbox import Inbox
     from redbroker.app.outbox.outbox import Outbox
     from redbroker.app.testing.app_test import AppTest
@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from redbroker.schemas.schema import Schema
     from redbroker.settings.kafka_configs.values import ConfigValue
 else:
+    sets = LateModule("redbroker.app.jobs.sets.job_set")
     streams = LateModule("redbroker.app.declarations.streams")
 
 __all__ = ["RedBroker", "TypedTopic"]
@@ -308,12 +309,12 @@ class RedBroker(StreamSources, EarlierAttributes):
             return self._declared.unsent_jobs.get_job(str(id))
         return SentJob(str(id), self._sender)
 
-    def job_set(self, id: str) -> JobSet:
+    def job_set(self, id: str) -> sets.JobSet:
         """Return the job set with this id, for its `status`, `members` and `cancel`. This call sends no request.
 
         status = await app.job_set(set_id).status()
         """
-        return JobSet(self._sender, str(id))
+        return sets.JobSet(self._sender, str(id))
 
     def outbox(
         self, database: Any, *, poll: Duration | None = "20ms", lock: Duration = "10s", strict: bool = False

@@ -22,9 +22,10 @@ from redbroker.base.logs import escape_own_logs
 from redbroker.base.short_errors import omit_traceback
 from redbroker.client.clock import Clock
 from redbroker.client.config import ClientConfig, build_configs, warn_once
-from redbroker.client.tracing import load_opentelemetry
+from redbroker.client.tracing import load_for_sending, load_opentelemetry
 from redbroker.engine import Engine
 from redbroker.engine.audit.changes import describe_current_user
+from redbroker.engine.groups.late import preload_groups
 from redbroker.engine.startup import preload
 from redbroker.engine.storage_url import format_storage_name, is_kafka
 from redbroker.settings.config import DEFAULTS, NotGiven, Settings, SettingsError
@@ -69,6 +70,8 @@ class Connection:
     """Whether the producers of the SDK that use it report for the map of services."""
     _service_name: str | None = None
     """The name of the app that uses it."""
+    _only_sends = False
+    """Whether it belongs to a producer, or to an app without runners. It then imports less."""
     logs_risks = True
     """Whether it logs what can be lost with the settings of the Redis servers."""
 
@@ -105,7 +108,7 @@ class Connection:
     async def __aenter__(self) -> Connection:
         if self._engine is not None:
             raise RuntimeError("This connection is open already.")
-        load_opentelemetry()  # do this slow import now; the result is cached
+        self._import_for_clients()
         if self.api == "sdk" and self.logs_risks and isinstance(self.settings.storage_url, NotGiven):
             storage_name = format_storage_name(self.settings.storage_url)
             warn_once(
@@ -122,6 +125,14 @@ class Connection:
             omit_traceback(error)
             raise
         return self
+
+    def _import_for_clients(self) -> None:
+        """Import what the clients of this connection will need, before any timeout runs."""
+        if self._only_sends:
+            load_for_sending()
+        else:
+            load_opentelemetry()
+            preload_groups()
 
     async def _connect_to_brokers(self) -> None:
         """Open the engine that uses Kafka's protocol."""

@@ -14,9 +14,11 @@ import contextlib
 import functools
 import importlib
 import os
+import sys
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
+from redbroker.base.late_module import LateModule
 from redbroker.client.types import ConsumerRecord, EncodedHeaders
 
 __all__ = ["OpenTelemetry", "load_opentelemetry", "make_trace_headers", "merge_headers", "processing", "record_error"]
@@ -47,11 +49,27 @@ class OpenTelemetry(NamedTuple):
 
 @functools.cache
 def load_opentelemetry() -> OpenTelemetry | None:
-    """Return OpenTelemetry's API; None if it is not installed. The first client that opens imports it."""
+    """Return OpenTelemetry's API; None if it is not installed. Clients import it before they connect."""
     try:
         return OpenTelemetry(*(importlib.import_module(f"opentelemetry.{name}") for name in OpenTelemetry._fields))
     except ImportError:
         return None
+
+
+def load_for_sending() -> OpenTelemetry | None:
+    """Return the API for `make_trace_headers`. Unless the program traces already, import only its small `context`."""
+    if "opentelemetry.trace" in sys.modules:
+        return load_opentelemetry()
+    return _load_context()
+
+
+@functools.cache
+def _load_context() -> OpenTelemetry | None:
+    try:
+        context = importlib.import_module("opentelemetry.context")
+    except ImportError:
+        return None
+    return OpenTelemetry(context, LateModule("opentelemetry.propagate"), LateModule("opentelemetry.trace"))
 
 
 @functools.cache

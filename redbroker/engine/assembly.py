@@ -40,7 +40,6 @@ from redbroker.engine.metadata.security import Security
 from redbroker.engine.metadata.topics import Topics
 from redbroker.engine.metadata.workers import Workers
 from redbroker.engine.redis.checks import Finding, check_topics, reject_risks
-from redbroker.engine.redis.in_sync_copies import InSyncCopies
 from redbroker.engine.redis.inspection import inspect
 from redbroker.engine.redis.neighbours import Evictable, check_shared
 from redbroker.engine.redis.notifications import RedisNotifications
@@ -106,6 +105,8 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
     if not storage.keeps_in_sync and not embedded:
         replica_counts = ReplicaCounts(storage, MetaKeys(settings.key_prefix), settings, durability)
     if storage.keeps_in_sync:
+        from redbroker.engine.redis.in_sync_copies import InSyncCopies
+
         lifetime.run(InSyncCopies(storage, settings, durability).run())
     server_findings: list[Finding] = []
 

@@ -42,6 +42,9 @@ def preload(settings: Settings) -> None:
     import_module("redbroker.engine.redis.storage")
     if is_embedded(settings.storage_url):
         import_module("redbroker.engine.redis.embedded")
+    if "+voters://" in settings.storage_url:
+        import_module("redbroker.engine.redis.in_sync_copies")
+        import_module("redbroker.machines.quorum.report")
     # These two are needed to resolve host names.
     import_module("encodings.idna")
     with contextlib.suppress(RuntimeError):  # the main thread has ended

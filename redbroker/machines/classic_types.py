@@ -12,9 +12,9 @@ from typing import Any
 
 from redbroker.base.errors import ErrorCode
 from redbroker.base.later_fields import extract_unknown_fields
+from redbroker.machines.group import EMPTY as EMPTY
 from redbroker.machines.group import LaterValue, Session
 
-EMPTY = "Empty"
 PREPARING = "PreparingRebalance"
 COMPLETING = "CompletingRebalance"
 STABLE = "Stable"

@@ -19,6 +19,10 @@ CONSUMER_PROTOCOL = "consumer"
 STREAMS_PROTOCOL = "streams"
 READING_PROTOCOLS = (CONSUMER_PROTOCOL, STREAMS_PROTOCOL)
 """The protocol types of groups that know which topics their members read."""
+EMPTY = "Empty"
+"""The state of a group without members."""
+CLASSIC_REQUESTS = ("JoinGroup", "SyncGroup", "Heartbeat", "LeaveGroup")
+"""The class names of the events of the classic protocol. Other types reject them without importing that protocol."""
 
 
 class Session(NamedTuple):

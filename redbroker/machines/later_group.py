@@ -10,8 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
-from redbroker.machines.classic_types import Heartbeat, JoinGroup, LeaveGroup, SyncGroup
-from redbroker.machines.group import Expire, Refresh, Session, Step, Tick
+from redbroker.machines.group import CLASSIC_REQUESTS, Expire, Refresh, Session, Step, Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,9 +67,9 @@ def step(group: LaterGroup, event: Any) -> Step:
         return Step(group, group.error)
     if not group.other_type:
         code = ErrorCode.COORDINATOR_NOT_AVAILABLE
-    elif isinstance(event, JoinGroup):
+    elif type(event).__name__ == "JoinGroup":
         code = ErrorCode.INCONSISTENT_GROUP_PROTOCOL
-    elif isinstance(event, SyncGroup | Heartbeat | LeaveGroup):
+    elif type(event).__name__ in CLASSIC_REQUESTS:
         code = ErrorCode.UNKNOWN_MEMBER_ID
     else:
         code = ErrorCode.GROUP_ID_NOT_FOUND

@@ -264,7 +264,7 @@ def _signature(value: Any, *, bound: bool = False) -> str:
 
 def _text(annotation: Any) -> str:
     """An annotation without the parameters of our own generic types, which only type checkers use."""
-    text = getattr(annotation, "__forward_arg__", annotation).removeprefix("streams.")
+    text = getattr(annotation, "__forward_arg__", annotation).removeprefix("streams.").removeprefix("sets.")
     parameters = r"\[[^][]*\]"
     for _ in range(3):  # they can have parameters of their own
         parameters = rf"\[(?:[^][]|{parameters})*\]"
@@ -290,7 +290,8 @@ def _imports(module: str) -> dict[str, str]:
     tree = ast.parse(inspect.getsource(sys.modules[module]))
     imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
     homes = {each.name: node.module or "" for node in imports for each in node.names}
-    for name, value in vars(sys.modules[module]).items():
+    for value in vars(sys.modules[module]).values():
         if isinstance(value, LateModule):
-            homes = _imports(importlib.import_module(f"{homes[name]}.{name}").__name__) | homes
+            late_names = vars(importlib.import_module(value._name))
+            homes = dict.fromkeys(late_names, value._name) | _imports(value._name) | homes
     return homes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from pathlib import Path
 
 import pytest
 
@@ -16,16 +17,24 @@ THEIR_DEPENDENCIES = {"annotated_types", "idna", "importlib_metadata", "sniffio"
 """Which of these are loaded depends on the versions of the libraries."""
 
 SENDER_PACKAGES = """
-    app app.calls app.calls.processes app.declarations app.handlers app.hosting app.jobs app.jobs.limits app.jobs.sets
-    app.jobs.values app.sending app.streams app.topics app.values base client client.consumer client.producer engine
-    engine.audit engine.groups engine.health engine.janitor engine.log engine.metadata engine.redis engine.redis.routing
-    engine.redis.service engine.shares engine.streams engine.tier engine.transactions jobs machines machines.quorum
-    metrics security settings settings.kafka_configs streams streams.state streams.state.values wire
+    app app.calls app.declarations app.handlers app.hosting app.jobs app.jobs.limits app.jobs.values app.sending
+    app.streams app.topics app.values base client client.consumer client.producer engine engine.audit engine.groups
+    engine.health engine.janitor engine.log engine.metadata engine.redis engine.redis.routing engine.redis.service
+    engine.shares engine.streams engine.tier engine.transactions jobs machines metrics security settings
+    settings.kafka_configs streams streams.state streams.state.values wire
 """
 """The packages of RedBroker from which a sender loads modules."""
 HANDLER_PACKAGES = f"{SENDER_PACKAGES} admin admin.reports streams.run streams.run.tasks"
 
-OF_HANDLERS = {"re2", "redbroker.app.handlers.runner", "redbroker.client.consumer.consumer"}
+OF_HANDLERS = {
+    "opentelemetry.trace",
+    "redbroker.machines.classic_types",
+    "redbroker.machines.consumer_group",
+    "redbroker.wire.schema",
+    "re2",
+    "redbroker.app.handlers.runner",
+    "redbroker.client.consumer.consumer",
+}
 OF_JOBS = {"redbroker.app.jobs.runner", "redbroker.app.calls.processes.template"}
 OF_WORKERS = {"redbroker.engine.tier.copying", "redbroker.engine.tier.reading"}
 
@@ -82,6 +91,47 @@ def test_a_sender_loads_no_runners_although_it_declares_their_functions(valkey: 
     assert not modules & (OF_HANDLERS | OF_JOBS | OF_WORKERS)
 
 
+def test_a_sender_imports_what_it_needs_later(valkey: Server) -> None:
+    list_loaded_modules(HANDLER + SUCCEED_AND_FAIL, valkey)
+    program = """
+async def main():
+    async with app:
+        assert "redbroker.machines.consumer_group" not in sys.modules
+        assert (await app.connection.engine.groups.get("dividers")).type == "consumer"
+        assert await app.job_set("unknown").status() is None
+        from opentelemetry import trace
+        with trace.use_span(trace.NonRecordingSpan(trace.SpanContext(1, 2, is_remote=False))):
+            await app.send("traced", b"1")
+        from redbroker import Consumer
+        async with Consumer("traced", storage=app.connection, auto_offset_reset="earliest") as consumer:
+            record = await anext(aiter(consumer))
+        assert "traceparent" in dict(record.headers)
+asyncio.run(main())
+"""
+    run_program(APP + program, valkey.url)
+
+
+def test_a_fork_waits_for_a_late_import_in_another_thread(tmp_path: Path) -> None:
+    slow_module = "import __main__, logging, time; __main__.began.set(); time.sleep(0.2); log = logging.getLogger('a')"
+    (tmp_path / "slow.py").write_text(slow_module)
+    program = """
+import os, signal, sys, threading, warnings
+from redbroker.base.late_module import LateModule
+warnings.simplefilter("ignore")  # of a fork with threads
+sys.path.append(sys.argv[1])
+slow = LateModule("slow")
+began = threading.Event()
+threading.Thread(target=lambda: slow.log).start()
+began.wait()
+if os.fork() == 0:
+    signal.alarm(20)
+    print(slow.log.name, flush=True)
+    os._exit(0)
+os.wait()
+"""
+    assert run_program(program, str(tmp_path)).split() == ["a"]
+
+
 def test_a_plain_handler_loads_its_runner_at_the_start_and_no_other(valkey: Server) -> None:
     modules = list_loaded_modules(HANDLER + SUCCEED_AND_FAIL, valkey)
     check_packages(modules, {*LIBRARIES, "anyio", "re2"}, HANDLER_PACKAGES)
@@ -111,7 +161,7 @@ def test_annotations_resolve_before_streams_are_loaded() -> None:
     program = """
 import typing
 from redbroker import RedBroker
-for method in RedBroker.stream, RedBroker.table, RedBroker.global_table, RedBroker.query:
+for method in RedBroker.stream, RedBroker.table, RedBroker.global_table, RedBroker.query, RedBroker.job_set:
     print(typing.get_type_hints(method)["return"].__name__)
 """
-    assert run_program(program).split() == ["Stream", "Table", "GlobalTable", "Query"]
+    assert run_program(program).split() == ["Stream", "Table", "GlobalTable", "Query", "JobSet"]

@@ -340,6 +340,8 @@ class Instance:
         sender = self._sender
         wait_for = partial(wait_for_storage, settings, on_outage=on_outage)
         if not self._is_shared:
+            has_runners = bool(declared.subscriptions or self._workers or declared.relay) and not self.only_sends
+            self.connection._only_sends = not has_runners and declared.config.application_id is None
             await wait_for(lambda: stack.enter_async_context(self.connection))
         self.producer = Producer(self.connection, **declared.config.explicit_settings_for(ProducerConfig))
         await wait_for(self.producer.__aenter__)
@@ -481,6 +483,7 @@ class Instance:
         if self._workers:
             import_module("redbroker.app.jobs.runner")
             import_module("redbroker.app.jobs.own_process")
+            import_module("redbroker.app.jobs.sets.opening")
 
     def _check_types(self) -> None:
         """Check the types of the topics that the app reads: see `TypedTopic.check_types`."""

@@ -19,19 +19,22 @@ from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.permit import START_PERMIT
 from redbroker.app.calls.threads import HELD_BY_THREADS
 from redbroker.app.jobs.job import Job, OnFailure
-from redbroker.app.jobs.sets.job_set import find_set_of_job
 from redbroker.app.retries import USUAL_ATTEMPTS_MAX
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error, format_error_location
+from redbroker.base.late_module import LateModule
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from redbroker.app.calls.chain import Chain
     from redbroker.app.jobs.locked_partition import LockedJob
+    from redbroker.app.jobs.sets import job_set
     from redbroker.app.jobs.sets.keeper import SetKeeper
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
+else:
+    job_set = LateModule("redbroker.app.jobs.sets.job_set")
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.job_processor"))
 
@@ -116,7 +119,7 @@ class FailureCallbacks:
         """Call the `on_failure` of a job that has one. If that raises or takes too long, only log it."""
         function = self._find_function(record)
         job = Job(record, attempt, function or "", is_last_attempt=True)
-        job.set = find_set_of_job(self._sender, record)
+        job.set = job_set.find_set_of_job(self._sender, record)
         arguments = None
         with contextlib.suppress(Exception):  # that may be why the job has failed
             arguments = self._decode(record)

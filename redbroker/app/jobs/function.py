@@ -16,14 +16,17 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Un
 from redbroker.app.jobs.blocking_queue import AsyncQueue, BlockingQueue, SendOptions
 from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.sent_job import BlockingSentJob, SentJob
-from redbroker.app.jobs.sets.new_jobs import NewSetJob
-from redbroker.app.jobs.sets.opening import OpenSet
 from redbroker.app.jobs.signature import Signature
+from redbroker.base.late_module import LateModule
 from redbroker.base.python_internals import mark_as_async
 from redbroker.client.types import ConsumerRecord
 
 if TYPE_CHECKING:
+    from redbroker.app.jobs.sets import opening as sets
+    from redbroker.app.jobs.sets.new_jobs import NewSetJob
     from redbroker.app.sending.sender import Sender
+else:
+    sets = LateModule("redbroker.app.jobs.sets.opening")
 
 __all__ = ["BlockingFunction", "FunctionQueue", "FunctionSender", "JobFunction"]
 
@@ -70,7 +73,7 @@ class FunctionSender(Generic[P, R]):
         """
         return self.queue.send(self.signature.encode(args, kwargs), **self._options)
 
-    def open_set(self, /, *args: P.args, **kwargs: P.kwargs) -> OpenSet:
+    def open_set(self, /, *args: P.args, **kwargs: P.kwargs) -> sets.OpenSet:
         """Return a block that creates a `JobSet`, whose final job calls this function with these arguments.
 
             async with finish.open_set(7) as pages:  # in synchronous code: with
@@ -84,7 +87,7 @@ class FunctionSender(Generic[P, R]):
         block raises KafkaError if the set cannot be stored, and RuntimeError in a handler with `exactly_once` or
         `inbox`.
         """
-        return OpenSet(self._build_set_job(args, kwargs))
+        return sets.OpenSet(self._build_set_job(args, kwargs))
 
     def _build_set_job(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> NewSetJob:
         """Check a call of the function, and return it as a job for a set."""

@@ -45,7 +45,6 @@ from redbroker.app.jobs.plain import (
 )
 from redbroker.app.jobs.schedule_log import DEFAULT_ZONE, log_schedule
 from redbroker.app.jobs.sent_job import SentJob
-from redbroker.app.jobs.sets.new_jobs import NewSetJob
 from redbroker.app.jobs.signature import UnknownCall
 from redbroker.app.jobs.stores import has_only_kafka_apis, uses_workers
 from redbroker.app.jobs.waiting_jobs import WaitingJobs
@@ -56,6 +55,7 @@ from redbroker.base.command_lines import format_command
 from redbroker.base.durations import Duration, parse_time_limit_s, to_seconds
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.late_module import LateModule
 from redbroker.base.types import format_record_position
 from redbroker.engine.metadata.configs import KEEP
 from redbroker.engine.shares.delayed import RecordLocation, new_id
@@ -81,9 +81,12 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.function import JobFunction
     from redbroker.app.jobs.job import Job, OnFailure
     from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.jobs.sets import new_jobs
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import Sent
     from redbroker.jobs.records import Priority, UniqueUntil
+else:
+    new_jobs = LateModule("redbroker.app.jobs.sets.new_jobs")
 
 
 log = logging.getLogger(get_earlier_logger_name(__name__))
@@ -454,7 +457,7 @@ class Queue(Generic[V]):
         awaited = None if location is None else AwaitedJob(self.sender, self.name, location, is_new=is_new)
         return SentJob(stored_id, self.sender, self.name, origin.function, is_new=is_new, awaited=awaited)
 
-    def _build_set_job(self, value: bytes, options: Mapping[str, Any]) -> NewSetJob:
+    def _build_set_job(self, value: bytes, options: Mapping[str, Any]) -> new_jobs.NewSetJob:
         """Return a job for a set, with these options of `send`. Raises ValueError if one is wrong."""
         if unfit_names := options.keys() & {"every", "tz", "skip_if_busy", "unique_until"}:
             raise ValueError(f"A job of a set cannot have {min(unfit_names)}=. Fix: remove it.")
@@ -462,7 +465,7 @@ class Queue(Generic[V]):
         key = checked.key.encode() if isinstance(checked.key, str) else checked.key
         if key is None and self._uses_keys:
             key = self._build_key(value)
-        return NewSetJob(self.sender, self.options, value, checked._replace(key=key))
+        return new_jobs.NewSetJob(self.sender, self.options, value, checked._replace(key=key))
 
     def _build_origin(self, value: V, options: CheckedOptions) -> Origin:
         """Return the data that is stored with the state of a job with `result=`, such as its function and due time."""

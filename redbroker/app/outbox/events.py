@@ -18,7 +18,7 @@ from redbroker.app.sending.forwarded_ids import HEADER
 from redbroker.app.values.encoding import encode_parts
 from redbroker.client.errors import SerializationError
 from redbroker.client.producer.validation import encode_record
-from redbroker.client.tracing import load_opentelemetry, make_trace_headers, merge_headers
+from redbroker.client.tracing import load_for_sending, make_trace_headers, merge_headers
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.jobs.records import ID_HEADER, RESULT_HEADER, UNIQUE_HEADER, UNIQUE_UNTIL_HEADER
 
@@ -132,7 +132,7 @@ def make_job_event(
 def _make_event(event_id: str, topic: str, key: Any, value: bytes | None, headers: Any, **details: Any) -> Event:
     """Return the row for an encoded record. Add the headers with the trace and the event's id, and hash its key."""
     key, value, headers, _ = encode_record(topic, key, value, headers, encode_key=None, encode_value=None)
-    tracing_api = load_opentelemetry()
+    tracing_api = load_for_sending()
     trace_headers = make_trace_headers(tracing_api) if tracing_api else ()
     id_header = (HEADER, f"{topic}/{event_id}".encode())
     headers = merge_headers(headers, (*trace_headers, id_header))

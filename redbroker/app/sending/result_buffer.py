@@ -29,18 +29,21 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 from redbroker.app.retries import History, read_rerun_id
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import RECORD_ERRORS, ErrorCode, KafkaError
+from redbroker.base.late_module import LateModule
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.errors import DeliveryError
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata, Sent
 from redbroker.engine.shares.delayed import ID_CHARACTERS
-from redbroker.machines.skipped_events import MARK
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.consumer import Consumer
     from redbroker.client.consumer.transactions import MemberTransactions
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.engine.interface import ClientEngine
+    from redbroker.machines import skipped_events
+else:
+    skipped_events = LateModule("redbroker.machines.skipped_events")
 
 
 UNKNOWN = -1
@@ -330,7 +333,8 @@ class ResultBuffer:
             commit = offsets.get(partition)
             if commit is None or commit.offset <= stop_offset:
                 continue
-            if MARK in commit.metadata:  # its skipped events fit no other offset, so the last commit stays
+            # Its skipped events fit no other offset, so the last commit stays.
+            if skipped_events.MARK in commit.metadata:
                 del limited[partition]
             else:
                 limited[partition] = OffsetAndMetadata(stop_offset, leader_epoch=commit.leader_epoch)

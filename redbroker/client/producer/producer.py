@@ -35,7 +35,7 @@ from redbroker.client.producer.partition_queue import ProducerState
 from redbroker.client.producer.topic_queues import KnownTopics
 from redbroker.client.producer.transactions import EncodedRecord, Transaction, TransactionalSessions
 from redbroker.client.producer.validation import RECORD_OVERHEAD_BYTES, encode_record, measure_headers
-from redbroker.client.tracing import OpenTelemetry, load_opentelemetry, make_trace_headers, merge_headers
+from redbroker.client.tracing import OpenTelemetry, load_for_sending, make_trace_headers, merge_headers
 from redbroker.client.types import EncodedHeaders, Headers, Sent
 from redbroker.engine.groups.service_reporter import Counters, ServiceReporter
 from redbroker.engine.groups.service_reports import Flow
@@ -87,6 +87,7 @@ class Producer:
             if self._shared:
                 await self._connection._wait_until_shareable()
             else:
+                self._connection._only_sends = True
                 await stack.enter_async_context(self._connection)
             engine = self._connection.engine
             if self.config.preload_topics and not engine.topics.is_listed:
@@ -104,7 +105,7 @@ class Producer:
         )
         self._unwatch = engine.topics.watch(self._mark_topics_outdated)
         self._send_lock = asyncio.Lock()  # held by the first call of `send` that waits for buffer space
-        self._tracing = load_opentelemetry()
+        self._tracing = load_for_sending()
         self._reporter = ServiceReporter(engine.store_service_report, self._read_counters)
         if self._connection.api == "sdk" and self._connection._is_on_map:
             self._reporter.start()

@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
+from redbroker.engine.groups.late import classic_group
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.creators import Creators
 from redbroker.engine.metadata.list_copy import ListCopy
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
-from redbroker.machines.classic_group import ClassicGroup
 from redbroker.machines.group import Group
 
 if TYPE_CHECKING:
@@ -109,5 +109,5 @@ class GroupList:
 
 def encode_summary(group: Group | None) -> bytes:
     """Encode a group's entry in the list. None is a group that only has offsets: an empty classic group."""
-    group = group or ClassicGroup()
+    group = group or classic_group.ClassicGroup()
     return orjson.dumps({"type": group.type, "protocol_type": group.protocol_type, "phase": group.state})

@@ -15,17 +15,15 @@ import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.machines import classic_group, consumer_group, later_group, migration, share_group
-from redbroker.machines.classic_group import ClassicGroup, Heartbeat, JoinGroup, LeaveGroup, Member, SyncGroup
-from redbroker.machines.consumer_group import ConsumerGroup
-from redbroker.machines.group import CONSUMER_PROTOCOL, Group, LaterValue, Refresh, Step
+from redbroker.engine.groups.late import classic_group, consumer_group, consumer_protocol, migration, schema
+from redbroker.machines import later_group, share_group
+from redbroker.machines.group import CLASSIC_REQUESTS, CONSUMER_PROTOCOL, Group, LaterValue, Refresh, Step
 from redbroker.machines.later_group import LaterGroup
 from redbroker.machines.reconciliation import member_to_json
 from redbroker.machines.share_group import ShareGroup
-from redbroker.wire.consumer_protocol import read_assignment, read_topics
-from redbroker.wire.schema import MalformedMessage
 
 if TYPE_CHECKING:
+    from redbroker.machines.classic_group import ClassicGroup
     from redbroker.machines.group import GroupContext
     from redbroker.settings.config import Settings
 
@@ -198,16 +196,16 @@ def is_classic_subscribed(group: ClassicGroup, topic: str) -> bool:
 @lru_cache(4_096)
 def decode_assigned_partitions(assignment: bytes) -> tuple[TopicPartition, ...]:
     """Decode the partitions of a member's assignment. Return an empty tuple if it is unreadable."""
-    with contextlib.suppress(MalformedMessage):
-        return read_assignment(assignment)
+    with contextlib.suppress(schema.MalformedMessage):
+        return consumer_protocol.read_assignment(assignment)
     return ()
 
 
 @lru_cache(4_096)
 def decode_subscribed_topics(metadata: bytes) -> frozenset[str] | None:
     """Decode the topics of a member's subscription. Return None if it is unreadable."""
-    with contextlib.suppress(MalformedMessage):
-        return frozenset(read_topics(metadata))
+    with contextlib.suppress(schema.MalformedMessage):
+        return frozenset(consumer_protocol.read_topics(metadata))
     return None
 
 
@@ -225,11 +223,11 @@ def reject_classic_request(group: Any, event: Any, now_ms: int, settings: Settin
 
     SyncGroup, Heartbeat and LeaveGroup get the response that they would get if there were no group.
     """
-    if isinstance(event, JoinGroup):
+    if type(event).__name__ not in CLASSIC_REQUESTS:
+        return None
+    if isinstance(event, classic_group.JoinGroup):
         return Step(group, KafkaError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, f"The group is a {group.type} group."))
-    if isinstance(event, SyncGroup | Heartbeat | LeaveGroup):
-        return replace(classic_group.step(None, event, now_ms, settings), group=group)
-    return None
+    return replace(classic_group.step(None, event, now_ms, settings), group=group)
 
 
 # --- streams groups: without members, they can become classic groups, and back. The offsets stay -------------------
@@ -243,12 +241,12 @@ def step_streams_group(group: Any, event: Any, now_ms: int, settings: Settings, 
     """
     from redbroker.machines.streams import heartbeat  # few processes need it, and each command would load it
 
-    if isinstance(group, ClassicGroup):
+    if isinstance(group, classic_group.ClassicGroup):
         is_joining = event.member_epoch == 0
         if group.members or not is_joining:
             return Step(group, wrong_type_error("streams"))
         result = heartbeat.step(None, event, now_ms, settings, context)
-    elif isinstance(event, JoinGroup) and not group.members:
+    elif isinstance(event, classic_group.JoinGroup) and not group.members:
         result = classic_group.step(None, event, now_ms, settings)
     else:
         rejected = reject_classic_request(group, event, now_ms, settings)
@@ -266,20 +264,21 @@ def streams_from_json(value: Mapping[str, Any]) -> Group:
 
 # --- the table ---------------------------------------------------------------------------------------------------
 
+# With the lambdas, a state machine is imported only when it is used.
 GROUP_TYPES = {
     "classic": GroupType(
         step=step_classic_group,
-        from_json=ClassicGroup.from_json,
-        member_to_json=Member.to_json,
+        from_json=lambda value: classic_group.ClassicGroup.from_json(value),
+        member_to_json=lambda member: member.to_json(),
         owners=find_classic_owners,
         subscribed=is_classic_subscribed,
     ),
     "consumer": GroupType(
-        step=migration.step,
-        from_json=consumer_group.from_json,
+        step=lambda *arguments: migration.step(*arguments),
+        from_json=lambda value: consumer_group.from_json(value),
         member_to_json=member_to_json,
-        owners=ConsumerGroup.describe_owners,
-        subscribed=ConsumerGroup.is_subscribed,
+        owners=lambda group: group.describe_owners(),
+        subscribed=lambda group, topic: group.is_subscribed(topic),
         events=("ConsumerHeartbeat", "Reserve"),
         converts=("classic",),
     ),

@@ -31,19 +31,17 @@ from redbroker.engine.groups.errors import STORAGE_ERRORS, check_group_id
 from redbroker.engine.groups.event_batch import CachedGroup, EventBatch, PendingEvent
 from redbroker.engine.groups.group_list import GroupList, ListedGroup, encode_summary
 from redbroker.engine.groups.group_types import pack, unpack, wrong_type_error
+from redbroker.engine.groups.late import classic_group, consumer_protocol
 from redbroker.engine.groups.pauses import Pauses
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.scripts import script
 from redbroker.engine.shares.activity import LIMITS
 from redbroker.machines.assigned_group import AssignedGroup, HeartbeatResponse
-from redbroker.machines.classic_group import ClassicGroup
-from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.group import Delayed, Group, GroupContext, Refresh
 from redbroker.machines.later_group import LaterGroup
 from redbroker.machines.share_group import ShareGroup, ShareHeartbeat
 from redbroker.machines.subscriptions import Visible
-from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
@@ -51,6 +49,7 @@ if TYPE_CHECKING:
     from redbroker.engine.notifications import Notifications
     from redbroker.engine.shares.shares import Shares
     from redbroker.engine.storage import Storage
+    from redbroker.machines.consumer_group import ConsumerHeartbeat
     from redbroker.machines.streams.heartbeat import StreamsHeartbeat, StreamsResponse
     from redbroker.settings.config import Settings
 
@@ -94,7 +93,8 @@ def choose_batch_size(cached: CachedGroup) -> int:
     assignment_count = 0
     for event_count, pending in enumerate(itertools.islice(cached.events, BATCH_MAX), start=1):
         event = pending.event
-        joins_or_leaves = isinstance(event, ConsumerHeartbeat | ShareHeartbeat) and event.member_epoch <= 0
+        is_heartbeat = type(event).__name__ in ("ConsumerHeartbeat", "ShareHeartbeat")
+        joins_or_leaves = is_heartbeat and event.member_epoch <= 0
         if joins_or_leaves:
             assignment_count += member_count
         if assignment_count >= ASSIGNED_MAX:
@@ -128,7 +128,13 @@ class Groups:
         self._loop = asyncio.get_running_loop()
         self._cache: dict[str, CachedGroup] = {}
         self._tasks = TaskSet()
-        self._context = GroupContext(topics.all(), read_subscription, read_assignment, write_assignment)
+        # With the lambdas, the codecs are imported only when they are used.
+        self._context = GroupContext(
+            topics.all(),
+            read_subscription=lambda data: consumer_protocol.read_subscription(data),
+            read_assignment=lambda data: consumer_protocol.read_assignment(data),
+            write_assignment=lambda partitions, version: consumer_protocol.write_assignment(partitions, version),
+        )
         self._topics_seen: dict[str, int] = {}  # the version of the topics that each consumer group was last given
         self.settings_of = topics.configs.group_settings
         self.group_list = GroupList(storage, settings)
@@ -207,7 +213,7 @@ class Groups:
     async def share_heartbeat(self, name: str, heartbeat: ShareHeartbeat) -> HeartbeatResponse:
         """Handle a ShareGroupHeartbeat (KIP-932). Raise GROUP_ID_NOT_FOUND if a member joins a classic group."""
         # Epoch 0 joins. `handle` cannot make this check: it does not see a classic group that only has offsets.
-        if heartbeat.member_epoch == 0 and isinstance(await self.get(name), ClassicGroup):
+        if heartbeat.member_epoch == 0 and isinstance(await self.get(name), classic_group.ClassicGroup):
             raise wrong_type_error("share")
         return await self._handle_member_heartbeat(name, heartbeat, "share")
 
@@ -288,7 +294,7 @@ class Groups:
         offsets_only = await self._await_storage(name, self._load(cached))
         if isinstance(cached.group, LaterGroup):
             raise cached.group.error
-        group = ClassicGroup() if cached.group is None and offsets_only else cached.group
+        group = classic_group.ClassicGroup() if cached.group is None and offsets_only else cached.group
         return group, cached.version or b"0"
 
     async def describe(self, names: Collection[str]) -> list[Group | KafkaError | None]:

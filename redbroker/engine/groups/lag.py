@@ -26,11 +26,11 @@ from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_t
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.groups.group_types import find_partition_owners
+from redbroker.engine.groups.late import reservation
 from redbroker.engine.groups.offsets import NO_COMMIT, Committed, parse_partition_field
 from redbroker.engine.health.status import AT_ONCE
 from redbroker.engine.log.log import Bounds, gather_results
 from redbroker.machines.group import Group
-from redbroker.machines.reservation import is_placeholder
 from redbroker.machines.share_group import ShareGroup
 
 if TYPE_CHECKING:
@@ -338,7 +338,7 @@ def _list_unowned(group_lag: GroupLag) -> list[TopicPartition]:
     group = group_lag.group
     if group is None or isinstance(group, ShareGroup):
         return []
-    owned = {field for field, owner in find_partition_owners(group).items() if not is_placeholder(owner)}
+    owned = {field for field, owner in find_partition_owners(group).items() if not reservation.is_placeholder(owner)}
     return [partition for partition in group_lag.partitions if f"{partition.topic}:{partition.partition}" not in owned]
 
 

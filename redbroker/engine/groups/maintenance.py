@@ -35,8 +35,7 @@ from redbroker.engine.groups.pauses import LONG_S
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.metadata.workers import KEYS_AT_ONCE
 from redbroker.machines import later_group
-from redbroker.machines.classic_group import EMPTY
-from redbroker.machines.group import READING_PROTOCOLS, Expire, Tick
+from redbroker.machines.group import EMPTY, READING_PROTOCOLS, Expire, Tick
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.groups import Groups

@@ -19,11 +19,10 @@ import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.engine.groups.late import classic_group, reservation
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.storage import parse_hash
 from redbroker.machines.assigned_group import AssignedGroup
-from redbroker.machines.classic_types import ClassicGroup
-from redbroker.machines.reservation import is_placeholder
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.groups import Groups
@@ -222,7 +221,7 @@ class Renames:
 
     async def _is_reserved(self, name: str) -> bool:
         group = await self._groups.get(name)
-        return group is not None and any(map(is_placeholder, group.members))
+        return group is not None and any(map(reservation.is_placeholder, group.members))
 
     async def _has_run_again(self, old: str, entry: _Entry) -> bool:
         """Return whether a renamed group has had members since its rename, or has other offsets than it had then."""
@@ -241,7 +240,7 @@ class Renames:
 
 def _get_epoch(group: Group | None) -> int:
     """Return the number that a group raises whenever its members change."""
-    if isinstance(group, ClassicGroup):
+    if isinstance(group, classic_group.ClassicGroup):
         return group.generation
     return group.epoch if isinstance(group, AssignedGroup) else 0
 

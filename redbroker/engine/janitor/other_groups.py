@@ -11,7 +11,7 @@ from redbroker.engine.groups.group_types import is_subscribed
 from redbroker.engine.groups.offsets import NO_COMMIT, parse_partition_field
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.shares.shares import AT_ONCE
-from redbroker.machines.classic_types import EMPTY
+from redbroker.machines.group import EMPTY
 
 if TYPE_CHECKING:
     from redbroker.engine.groups.groups import Groups

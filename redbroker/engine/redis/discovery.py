@@ -14,11 +14,13 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import lru_cache
+from typing import TYPE_CHECKING
 
 import hiredis
 
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.late_module import LateModule
 from redbroker.base.timeouts import timeout
 from redbroker.engine.redis.connection import IDENTITY_COMMANDS, connected, read_master_ids
 from redbroker.engine.redis.queries import TIMEOUT_S, ask, describe_connection_error, read_info
@@ -33,9 +35,18 @@ from redbroker.engine.redis.topology import (
 )
 from redbroker.engine.redis.url_options import build_url_error
 from redbroker.engine.storage import Address, StorageError, parse_address, parse_hash, parse_info
-from redbroker.machines.quorum.report import QuorumReport, VoterStatus
-from redbroker.machines.quorum.state import QuorumState
-from redbroker.machines.quorum.voter import Entry, compute_state_digest
+
+if TYPE_CHECKING:
+    from redbroker.machines.quorum import report as quorum_report
+    from redbroker.machines.quorum import state as quorum_state
+    from redbroker.machines.quorum import voter as quorum_voter
+    from redbroker.machines.quorum.report import QuorumReport, VoterStatus
+    from redbroker.machines.quorum.state import QuorumState
+    from redbroker.machines.quorum.voter import Entry
+else:
+    quorum_report = LateModule("redbroker.machines.quorum.report")
+    quorum_state = LateModule("redbroker.machines.quorum.state")
+    quorum_voter = LateModule("redbroker.machines.quorum.voter")
 
 ASKED_NODES_MAX = 8
 OTHER_REPLIES_S = 0.05
@@ -290,7 +301,7 @@ async def read_status(address: Address, access: Access, timeout_s: float = TIMEO
     last_status = _statuses.get(address)
     known_state = last_status.entry.state if last_status else ""
     async with connected(address, access, timeout_s) as connection, timeout(timeout_s):
-        (reply,) = await connection.ask(("STATUS", compute_state_digest(known_state)))
+        (reply,) = await connection.ask(("STATUS", quorum_voter.compute_state_digest(known_state)))
         if isinstance(reply, hiredis.ReplyError):  # up to version 0.6, STATUS takes no digest
             (reply,) = await connection.ask(("STATUS",))
     if isinstance(reply, hiredis.ReplyError):
@@ -299,13 +310,13 @@ async def read_status(address: Address, access: Access, timeout_s: float = TIMEO
         raise reply
     cluster_id, voter, term, leader, silent_ms, entry_term, version, state, *optional_fields = reply
     is_unchanged = state == 0  # the voter omits a state that has the digest in the request
-    status = VoterStatus(
+    status = quorum_report.VoterStatus(
         cluster_id=cluster_id.decode(),
         voter=voter,
         term=term,
         leader=leader.decode(),
         silent_ms=silent_ms,
-        entry=Entry(entry_term, version, known_state if is_unchanged else state.decode()),
+        entry=quorum_voter.Entry(entry_term, version, known_state if is_unchanged else state.decode()),
         current=optional_fields[:1] == [1],  # older voters do not send this flag
     )
     if len(_statuses) >= VOTERS_MAX:
@@ -323,7 +334,7 @@ async def read_report(known_state: QuorumState, access: Access, timeout_s: float
     voters: dict[int, VoterStatus] = {}
     errors: dict[int, str] = {}
     state = known_state
-    newest_entry = Entry()
+    newest_entry = quorum_voter.Entry()
 
     async def ask_voter(voter: int, address: str) -> None:
         try:
@@ -342,12 +353,12 @@ async def read_report(known_state: QuorumState, access: Access, timeout_s: float
         await asyncio.gather(*(ask_voter(voter, state.voters[voter]) for voter in unasked))
         entry = max((status.entry for status in voters.values()), default=newest_entry)
         if entry.state and entry > newest_entry:
-            state = QuorumState.from_json(entry.state)
+            state = quorum_state.QuorumState.from_json(entry.state)
             newest_entry = entry
     # The newest state may no longer have some of the voters that were asked.
     member_statuses = {voter: voters[voter] for voter in sorted(voters) if voter in state.voters}
     member_errors = {voter: errors[voter] for voter in sorted(errors) if voter in state.voters}
-    return QuorumReport(state, member_statuses, member_errors)
+    return quorum_report.QuorumReport(state, member_statuses, member_errors)
 
 
 def _pick_follower(voters: Sequence[Address]) -> Address | None:
@@ -406,7 +417,7 @@ def _build_topology(entry: Entry) -> Topology:
     """Return the topology that a voter's stored entry describes. Raises ConnectionError if the entry is empty."""
     if not entry.state:
         raise ConnectionError("this voter belongs to no cluster: run `redbroker cluster init`")
-    state = QuorumState.from_json(entry.state)
+    state = quorum_state.QuorumState.from_json(entry.state)
     has_slots = len(state.shards) > 1 or state.redis_cluster
     masters = []
     for shard in state.shards:

@@ -7,12 +7,19 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING
 
+from redbroker.base.late_module import LateModule
 from redbroker.engine.metadata.durability import format_count_range
 from redbroker.engine.redis.checks import Finding, check_replica
 from redbroker.engine.storage import parse_address
-from redbroker.machines.quorum.report import SILENT_MS_MAX, QuorumReport
-from redbroker.machines.quorum.state import QuorumState, Shard
+
+if TYPE_CHECKING:
+    from redbroker.machines.quorum import report as quorum_report
+    from redbroker.machines.quorum.report import QuorumReport
+    from redbroker.machines.quorum.state import QuorumState, Shard
+else:
+    quorum_report = LateModule("redbroker.machines.quorum.report")
 
 QUORUM_CONFIGS = ("cluster-replica-no-failover", "repl-backlog-size", "repl-diskless-load")
 BACKLOG_BYTES_MIN = 64 * 1024 * 1024
@@ -114,7 +121,7 @@ def check_voters(report: QuorumReport) -> Iterable[Finding]:
             f"redbroker cluster remove-voter {voters[voter]}, then add-voter" if has_empty_disk else "start it",
         )
     for voter, status in report.voters.items():
-        if report.leader is not None and status.silent_ms >= SILENT_MS_MAX:
+        if report.leader is not None and status.silent_ms >= quorum_report.SILENT_MS_MAX:
             yield Finding(
                 "note",
                 voters[voter],

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from redbroker.base.background import cancel_and_wait
 from redbroker.engine.keys import MetaKeys
@@ -36,10 +36,12 @@ from redbroker.engine.redis.topology import Topology
 from redbroker.engine.scripts import Script
 from redbroker.engine.slots import SLOTS, key_slot
 from redbroker.engine.storage import Address, Argument, PendingReply, ReplicaSource
-from redbroker.machines.quorum.report import QuorumReport
-from redbroker.machines.quorum.state import QuorumState
 from redbroker.metrics import RedisStats
 from redbroker.settings.config import Settings
+
+if TYPE_CHECKING:
+    from redbroker.machines.quorum.report import QuorumReport
+    from redbroker.machines.quorum.state import QuorumState
 
 OTHER_MASTERS_S = 0.2
 """How long a process that starts waits for a master without metadata. It may be down."""

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.engine.keys import copies_key
 from redbroker.engine.redis.replicas import Names, Replica, names_of
 from redbroker.engine.storage import Address
-from redbroker.machines.quorum.state import QuorumState
+
+if TYPE_CHECKING:
+    from redbroker.machines.quorum.state import QuorumState
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,9 +10,10 @@ from typing import Any
 
 from redbroker.engine.quorum.copy_changes import add_copy
 from redbroker.engine.quorum.voter_changes import add_voter
-from redbroker.engine.redis.discovery import VoterStatus, read_status
+from redbroker.engine.redis.discovery import read_status
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import StorageError, parse_address
+from redbroker.machines.quorum.report import VoterStatus
 from redbroker.machines.quorum.state import QuorumState, Shard
 from redbroker.settings.config import Settings
 from tests.support.quorum import COPY_TIMEOUT_MS, Quorum, Voter
