@@ -26,6 +26,8 @@ from typing import TYPE_CHECKING, Any, cast
 
 import anyio
 import uvicorn
+import uvicorn.lifespan.off  # `Config.load` would import these two while a connection to Redis opens
+import uvicorn.protocols.http.auto
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
@@ -157,7 +159,7 @@ class Uvicorn(uvicorn.Server):
             headers=list(headers),
             timeout_graceful_shutdown=1,
         )
-        config.load()  # it imports the protocols
+        config.load()
         super().__init__(config)
         self._idle_s = idle_s
         self._request_count = 0
