@@ -154,7 +154,10 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
     # --- calls of the client connection -----------------------------------------------------------------------
 
     def writelines(self, list_of_data: Iterable[Any]) -> None:
-        """Encrypt and send these bytes. Small responses share a TLS record, because each record costs time."""
+        """Encrypt and send these bytes. Small responses share a TLS record, because each record costs time.
+
+        A large response leaves in chunks, so that the client decrypts one while the worker encrypts the next.
+        """
         if self._closing:
             return
         segments = list(list_of_data)
@@ -176,6 +179,11 @@ class TlsTransport(asyncio.BufferedProtocol, asyncio.Transport):
                         position += encrypt(segment[position : position + RECORD_BYTES])
                     if outgoing.pending >= CHUNK_BYTES:  # empty OpenSSL's buffer early, because it never shrinks
                         encrypted.append(outgoing.read())
+                        # Once the socket is full, the rest goes in one call, so that `pause_writing` counts all of it.
+                        if not self._socket.get_write_buffer_size():
+                            self._socket.write(encrypted.pop())
+                        if self._socket.is_closing():
+                            return
         except ssl.SSLError:
             self.abort()
             return
