@@ -82,7 +82,7 @@ class EarlyRegistration:
 def has_only_job(batch: Buffer, job_id: str) -> bool:
     """Return whether a batch of an idempotent producer has one record, which is this new job.
 
-    No other record can have its id, because nobody knows that yet.
+    No other record can have its id, because only its sender knows that so far.
     """
     header = read_header(batch)
     if header.count != 1 or header.producer_id == NO_PRODUCER:

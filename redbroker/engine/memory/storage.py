@@ -178,3 +178,9 @@ class MemoryNotifications(Notifications):
 
     def _subscribe(self, channel: Channel) -> None:
         self._mark_subscribed(channel)
+        self._loop.call_soon(self._wake_first_waiters, channel)
+
+    def _wake_first_waiters(self, channel: Channel) -> None:
+        """Let the waiters of a new channel read again, because it has dropped the notifications since their read."""
+        for waiter in list(channel.waiters):
+            waiter.wake(True)

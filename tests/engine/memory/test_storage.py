@@ -12,6 +12,7 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import NO_COMMIT, Commit
 from redbroker.engine.log.log import Append
+from redbroker.engine.memory.storage import MemoryNotifications, MemoryStorage
 from redbroker.engine.metadata.topic import Topic
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.share_group import ShareHeartbeat
@@ -152,3 +153,10 @@ async def test_offsets_move_only_if_they_are_still_known(engine: Engine) -> None
     assert await engine.offsets.move("g", moved[:1], known[:1]) is None
     assert await engine.offsets.move("g", moved[:1], known[:1]) is None  # sent again after a lost reply
     assert (await engine.offsets.fetch("g"))[FIRST].offset == 0
+
+
+async def test_notification_before_the_first_wait_is_not_missed():
+    notifications = MemoryNotifications(MemoryStorage(lambda: 0))
+    notifications.received(b"orders:tail", b"1 070")
+    assert await notifications.wait({b"orders:tail": 0}, required_growth=1, timeout_s=1)
+    assert not await notifications.wait({b"orders:tail": 70}, required_growth=1, timeout_s=0.01)

@@ -267,7 +267,7 @@ async def test_a_certain_deadlock_is_a_stall(
 
     async with app.test():
         await descend.send()
-        await asyncio.sleep(20)
+        await asyncio.sleep(15)
         health = app.health()
         [warning] = list_warnings(caplog)
     assert not health["progressing"]
