@@ -89,7 +89,12 @@ class LoopCall(Generic[T]):
             self._error = CancelledError()
         except BaseException as error:
             self._error = error
-        self._end()
+            is_exit = isinstance(error, KeyboardInterrupt | SystemExit)
+            if is_exit and threading.current_thread() is threading.main_thread():
+                self._task.add_done_callback(asyncio.Task.exception)  # otherwise asyncio logs it
+                raise  # a signal handler wants to end the program, and has only happened to run in this task
+        finally:
+            self._end()
 
     def _end_unbegun(self, _task: asyncio.Task[None]) -> None:
         """End a call whose task was cancelled before its first step, as when the event loop ends."""

@@ -1,6 +1,7 @@
 """A call in the event loop of another thread ends once, whenever it is cancelled."""
 
 import asyncio
+import contextlib
 import contextvars
 import gc
 import weakref
@@ -85,3 +86,21 @@ async def test_failed_call_is_freed_without_the_garbage_collector():
         assert work() is None
     finally:
         gc.enable()
+
+
+@pytest.mark.parametrize("error_type", [KeyboardInterrupt, SystemExit])
+def test_exit_by_a_signal_handler_during_a_call_ends_the_event_loop(error_type, caplog):
+    async def get_signal():
+        raise error_type
+
+    with contextlib.closing(asyncio.new_event_loop()) as loop:
+        call = LoopCall(loop, get_signal)
+        call.start()
+        loop.call_later(1, loop.stop)
+        with pytest.raises(error_type):
+            loop.run_forever()
+        loop.run_until_complete(run_iterations(1))
+    assert call.wait(0)
+    with pytest.raises(error_type):
+        call.take_result()
+    assert not caplog.records
