@@ -218,6 +218,7 @@ class Consumer(Blocking):
 
     async_class = AsyncConsumer
     cancels_calls = True
+    _finishes_close = True  # so that it commits, and leaves its group
 
     def __init__(
         self,

@@ -23,6 +23,8 @@ class Blocking:
     async_class: ClassVar[type]
     cancels_calls: ClassVar[bool] = False
     """Whether `close` cancels the calls of other threads, instead of waiting for them."""
+    _finishes_close: ClassVar[bool] = False
+    """Whether a `close` that is interrupted, as by Ctrl-C, continues in the event loop while other clients are open."""
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         self._arguments = args, settings
@@ -69,8 +71,12 @@ class Blocking:
             for call in tuple(self._calls):
                 call.cancel()
         error_type = None if error is None else type(error)
+        close_client = functools.partial(self._client.__aexit__, error_type, error, None)
         try:
-            run_call(portal.create_call(functools.partial(self._client.__aexit__, error_type, error, None)))
+            if self._finishes_close:
+                portal.start_task_soon(close_client).result()
+            else:
+                run_call(portal.create_call(close_client))
         finally:
             LOOP.release()
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import subprocess
 import threading
@@ -338,3 +339,32 @@ def test_the_blocking_clients_have_the_methods_of_the_async_ones(client: type) -
 
 def test_these_tests_left_no_client_open() -> None:
     assert not blocking_client.OPEN_CLIENTS
+
+
+def test_a_consumer_whose_close_is_interrupted_still_commits(valkey: Server) -> None:
+    was_interrupted = threading.Event()
+
+    class Interrupting(redbroker.RebalanceListener):
+        async def on_revoked(self, partitions: object) -> None:
+            while not was_interrupted.is_set():  # a signal just before the wait for a lock does not end that wait
+                signal.pthread_kill(test_thread_id, signal.SIGUSR1)
+                await asyncio.sleep(0.05)
+
+    def interrupt_once(*_: object) -> None:
+        if not was_interrupted.is_set():
+            was_interrupted.set()
+            raise redbroker.SoftTimeout
+
+    send_numbers(valkey, 1)
+    test_thread_id = threading.get_ident()
+    earlier_handler = signal.signal(signal.SIGUSR1, interrupt_once)
+    try:
+        with Admin(valkey.unix_url) as admin:
+            consumer = Consumer(storage=valkey.unix_url, auto_offset_reset="earliest", group_id="g").open()
+            consumer.subscribe(["t"], listener=Interrupting())
+            next(consumer)
+            with pytest.raises(redbroker.SoftTimeout):
+                consumer.close()
+            wait_until(lambda: [commit.offset for commit in admin.offsets("g").values()] == [1])
+    finally:
+        signal.signal(signal.SIGUSR1, earlier_handler)
