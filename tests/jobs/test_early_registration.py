@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from redbroker import DeliveryError, RedBroker
+from redbroker import Admin, DeliveryError, RedBroker
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
+from redbroker.client.types import Sent
 from redbroker.engine.redis.connection import Connection
 from redbroker.engine.scripts import script
 from redbroker.engine.shares.results import TTL_MS, UNFINISHED_MS, Results
@@ -246,3 +247,34 @@ async def test_a_call_that_arrives_after_the_end_of_its_job_changes_nothing(valk
     assert valkey.command(*calls[0]) == -1
     assert valkey.command("HGETALL", build_key(job)) == state
     assert valkey.command("PTTL", build_key(job)) <= TTL_MS
+
+
+async def test_a_job_that_is_sent_again_to_a_new_topic_gets_its_result_before_its_state_is_corrected(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app, queue = declare(valkey.url)
+    service, service_queue = declare(valkey.url)
+    has_run = asyncio.Event()
+    append_job = queue._append_job
+
+    @service_queue.worker
+    async def work(value: bytes) -> int:
+        if value == b"job":
+            has_run.set()
+        await has_run.wait()
+        return 5
+
+    async def append_twice_and_reply_late(topic: str, *record: Any) -> Sent:
+        await append_job(topic, *record)  # as if its reply were lost
+        async with Admin(valkey.url) as admin:
+            await admin.delete_topic(topic)
+        async with service:
+            await service_queue.send(b"unfinished, at the old offset of the job")
+            sent = await append_job(topic, *record)
+            await has_run.wait()
+        return sent
+
+    monkeypatch.setattr(queue, "_append_job", append_twice_and_reply_late)
+    async with app.sending():
+        job = await queue.send(b"job", result=True)
+        assert await job.result() == 5

@@ -99,6 +99,7 @@ class Deliveries:
         """Return the location of the job's record, or None if its state names none that exists."""
         origin = orjson.loads(sent or b"{}")
         topic_name = origin.get("topic", "")
+        topic_id = origin.get("topic_id", "")
         partition = origin.get("partition", 0)
         offset = origin.get("offset", -1)
         # A job that was sent with a delay or a unique key is found by its id, even if a failover changes its offset.
@@ -106,7 +107,10 @@ class Deliveries:
         if record and not is_found_by_id:
             topic_name, *numbers = record.decode().rsplit(":", 2)
             partition, offset = map(int, numbers)
+            topic_id = ""  # the name of a record has none
         topic = await self._find_topic(topic_name) if topic_name else None
         if topic is None or not 0 <= partition < topic.partitions:
+            return None
+        if topic_id and topic_id != str(topic.id):  # it was created again, so that offset has another record
             return None
         return RecordLocation(topic, partition, job_id, offset, origin.get("unique", ""))
