@@ -14,6 +14,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.log.log import Append, Appended, Log
 from redbroker.engine.redis.service import service as calls
 from redbroker.engine.redis.service.library import library
+from redbroker.engine.scripts import script
 from redbroker.engine.storage import StorageError
 from redbroker.operations.doctor.findings import examine
 from redbroker.settings.config import Settings
@@ -23,6 +24,7 @@ from tests.engine.log.logs import a_batch, a_topic, get, log_at, put
 from tests.support.clusters import Cluster
 from tests.support.engines import engine_on
 from tests.support.service import Service, a_service
+from tests.support.storages import opened
 from tests.support.waiting import until
 
 TOPIC = a_topic(partitions=1)
@@ -123,6 +125,23 @@ async def test_with_replicas_a_master_without_one_confirms_and_shows_nothing(ser
         [result] = await log.append([Append.of(TOPIC, 0, a_batch(10))], acks=-1, timeout_ms=50)
         assert isinstance(result, KafkaError) and result.code is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
         assert (await get(log, TOPIC, 0)).high_watermark == 5
+
+
+async def test_the_owner_of_a_bucket_pauses_for_a_new_master_but_not_for_a_new_token(service: Service) -> None:
+    async def check(bucket_token: str, new_token: str = "") -> int:
+        async with opened(service.url) as storage:
+            keys = (b"{meta}:tier", b"{meta}:cluster")
+            ownership, *_ = await storage.run(script("tier_own"), keys, (bucket_token, new_token, 60_000))
+            return ownership
+
+    owned = 1
+    paused = 2
+    assert await check("", new_token="aa") == owned
+    assert await check("aa", new_token="bb") == owned
+    assert await check("bb") == owned
+    service.heal()
+    service.fail_over()
+    assert await check("bb") == paused
 
 
 async def test_the_wait_of_a_new_master_does_not_confirm_a_write_of_the_old_one(service: Service) -> None:

@@ -39,7 +39,7 @@ end""",
 }
 """In the library, these functions of lua/lib/ begin with this code. It uses the names of their parameters."""
 INFO_CALL = re.compile(rb"redis\.call\('INFO', '\w+'\)")
-INFO_FROM_TOKEN = b"('master_replid:' .. own_token(KEYS) .. ' run_id:' .. token)"
+INFO_FROM_TOKEN = b"('master_replid:' .. own_token(KEYS) .. ' run_id:' .. own_token(KEYS))"
 NEED_MEMORY = {"append", "compact_copy", "compact_index", "compact_write"}
 """A full Redis rejects these. The others begin with a removal (lib/allow_when_full.lua), and so does `append_full`."""
 
