@@ -88,7 +88,8 @@ def has_provider(api: OpenTelemetry) -> bool:
     trace = api.trace
     # Without a provider, `get_tracer_provider` searches the environment each time, which is slow. If a later
     # OpenTelemetry lacks this private name, only the shortcut is lost.
-    if getattr(trace, "_TRACER_PROVIDER", "unknown") is None and not _is_provider_in_environment():
+    is_unset = getattr(trace, "_TRACER_PROVIDER", "unknown") is None and not _is_provider_in_environment()
+    if is_unset and trace.get_tracer_provider.__module__ == "opentelemetry.trace":  # a test may have patched it
         return False
     return not isinstance(trace.get_tracer_provider(), (trace.ProxyTracerProvider, trace.NoOpTracerProvider))
 
