@@ -337,10 +337,6 @@ def test_the_blocking_clients_have_the_methods_of_the_async_ones(client: type) -
     assert missing == not_needed, "fix: add the method in redbroker/client/blocking.py, with from_sync or from_async"
 
 
-def test_these_tests_left_no_client_open() -> None:
-    assert not blocking_client.OPEN_CLIENTS
-
-
 def test_a_consumer_whose_close_is_interrupted_still_commits(valkey: Server) -> None:
     was_interrupted = threading.Event()
 
@@ -368,3 +364,7 @@ def test_a_consumer_whose_close_is_interrupted_still_commits(valkey: Server) -> 
             wait_until(lambda: [commit.offset for commit in admin.offsets("g").values()] == [1])
     finally:
         signal.signal(signal.SIGUSR1, earlier_handler)
+
+
+def test_these_tests_left_no_client_open() -> None:
+    assert not blocking_client.OPEN_CLIENTS

@@ -329,4 +329,6 @@ async def test_reading_a_stored_result_lends_no_slot(valkey: Server) -> None:
     async with app:
         first = await book.send()
         await first.result()
-        await asyncio.gather(*(wait for _ in range(20) for wait in (call(audit, first.id), call(book))))
+        await asyncio.gather(
+            *(wait for _ in range(20) for wait in (call(audit, first.id), call(audit, first.id), call(book)))
+        )
