@@ -118,7 +118,8 @@ TCP. All queues acknowledge a job after it has run; the others have hiredis and 
 and always sends one after another. In brackets is how many times faster RedBroker is."""
 ONE_AFTER_ANOTHER = """\
 A web request sends one job, and waits until Redis has it. Here, one process sends one job after another to a Valkey of
-its own, over TCP. Celery and Dramatiq have only a synchronous call, which is also in the rows of `await send`."""
+its own, over TCP. Celery and Dramatiq have only a synchronous call, which is also in the rows of `await send`.
+RedBroker's `await send` runs in uvloop, as under uvicorn."""
 SENDERS = ("valkey", "celery", "dramatiq")
 FAR_OTHERS = {FAR_KAFKA: "Kafka", FAR_CELERY: "Celery"}
 

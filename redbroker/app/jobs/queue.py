@@ -331,7 +331,8 @@ class Queue(Generic[V]):
         - Any other job does not run. But with `result=`, its status is `waiting` for 30 days, unless you cancel it.
 
         If one job with a `unique` key has `result=`, give it to all with that key. The headers `job-id`, `job-result`,
-        `job-unique` and `rb-unique-until` are reserved: with one of them, a warning is logged.
+        `job-unique`, `rb-unique-until`, `rb-sent`, `rb-expires` and `rb-job-set` are reserved: with one of them, a
+        warning is logged.
         """
         key = key.encode() if isinstance(key, str) else key
         if key is None and self._uses_keys:
