@@ -133,7 +133,7 @@ def signature(name: str, value: Any, *, bound: bool = False) -> str:
         "" if inspect.isclass(value) or found.return_annotation is found.empty else f" -> {found.return_annotation}"
     )
     result = result.replace("streams.", "").replace("-> sets.", "-> ")
-    words = [str(each).replace(": streams.", ": ") for each in parameters]
+    words = [str(parameter).replace(": streams.", ": ") for parameter in parameters]
     kinds = [each.kind for each in parameters]
     if inspect.Parameter.KEYWORD_ONLY in kinds and inspect.Parameter.VAR_POSITIONAL not in kinds:
         words.insert(kinds.index(inspect.Parameter.KEYWORD_ONLY), "*")

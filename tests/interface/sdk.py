@@ -289,7 +289,7 @@ def _imports(module: str) -> dict[str, str]:
     """The names that a module imports, also those for type checkers only."""
     tree = ast.parse(inspect.getsource(sys.modules[module]))
     imports = [node for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
-    homes = {each.name: node.module or "" for node in imports for each in node.names}
+    homes = {alias.name: node.module or "" for node in imports for alias in node.names}
     for value in vars(sys.modules[module]).values():
         if isinstance(value, LateModule):
             late_names = vars(importlib.import_module(value._name))
