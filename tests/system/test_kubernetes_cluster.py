@@ -22,7 +22,6 @@ from tests.system.earlier.releases import RELEASES
 
 pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900), pytest.mark.needs("openssl")]
 
-DETAILS = (ROOT / "docs" / "reference" / "details" / "kubernetes.md").read_text()
 SCHEMAS = ROOT / ".venv" / "kubernetes" / "schemas"
 QUOTA = "requests.cpu=40,requests.memory=80Gi,limits.memory=120Gi"
 NAMESPACES = (f"shop-{number}" for number in itertools.count())
@@ -217,5 +216,5 @@ def test_the_manual_creates_the_secrets_that_pods_mount(shell: Shell) -> None:
 def test_the_manual_removes_the_line_break_of_a_token(shell: Shell) -> None:
     shell.run("echo 0123 >metrics-token; kubectl create secret generic redbroker --from-file=metrics-token")
     shell.run("""kubectl patch secret redbroker -p 'stringData: {redis-password: other}'""")
-    shell.run(find_script(DETAILS, "metrics-token"))
+    shell.run(find_script(MANUAL, "kubectl patch secret"))
     assert read_secret(shell, "redbroker") == {"metrics-token": b"0123", "redis-password": b"other"}
