@@ -19,6 +19,27 @@ from tests.support.servers import Server
 
 URL_IN_GUIDES = "redis://localhost:6379"
 
+MAILER = """
+from shop_topics import Invoice, declare_invoices
+from redbroker import RedBroker
+
+app = RedBroker()
+invoices = declare_invoices(app)
+
+@invoices.subscribe(group="mailer")
+async def mail(invoice: Invoice) -> None:
+    print("please pay", invoice.cents)
+"""
+
+REVENUE = """
+from shop_topics import declare_orders
+from redbroker import RedBroker
+
+app = RedBroker(application_id="revenue")
+orders = declare_orders(app)
+app.stream(orders.name).group_by_key().sum(lambda order: order.cents, store="revenue")
+"""
+
 
 @pytest.fixture
 def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
@@ -59,12 +80,30 @@ def test_the_tests_of_the_guide_pass(project: Path) -> None:
     names = execute(*examples_of("testing.md"))
     tests = [function for name, function in names.items() if name.startswith("test_")]
 
-    assert len(tests) == 5
+    assert len(tests) == 3
     for test in tests:
         if inspect.iscoroutinefunction(test):
             asyncio.run(test())
         else:
             test()
+
+
+async def test_invalid_json_becomes_a_dead_letter_of_the_first_service() -> None:
+    app = execute(examples_of("sdk.md")[0])["app"]
+    async with app.test() as t:
+        await app.send_bytes("orders", b"{broken")
+        await t.settle()
+        assert len(await t.records("orders.dlq")) == 1
+
+
+def test_the_first_service_catches_up_with_a_backlog() -> None:
+    names = execute(examples_of("sdk.md")[0])
+    with names["app"].test() as t:
+        with t.backlog():
+            t.send("orders", names["Order"](id=1, cents=500), key="ann")
+            t.send("orders", names["Order"](id=2, cents=700), key="ann")
+            assert t.sent("invoices") == []
+        assert len(t.sent("invoices")) == 2
 
 
 def test_the_clients_of_the_guide_run(valkey: Server, capsys: pytest.CaptureFixture[str]) -> None:
@@ -75,7 +114,9 @@ def test_the_clients_of_the_guide_run(valkey: Server, capsys: pytest.CaptureFixt
 
 @pytest.fixture
 def shared_topics(project: Path) -> None:
-    """The modules of the guide about shared topics. The first line of each block names its file."""
+    """The modules of the guide about shared topics, and two more. The first line of each block names its file."""
+    (project / "mailer.py").write_text(MAILER)
+    (project / "revenue.py").write_text(REVENUE)
     for block in examples_of("sharing-topics.md"):
         file_name = block.splitlines()[0].removeprefix("# ")
         (project / file_name).write_text(block)
@@ -101,12 +142,14 @@ async def test_a_stream_has_the_types_of_a_shared_declaration() -> None:
 
 
 @pytest.mark.usefixtures("shared_topics")
-@pytest.mark.parametrize("target", ["billing:app", "mailer:app"])
-def test_asyncapi_lists_only_what_a_service_uses(target: str, capsys: pytest.CaptureFixture[str]) -> None:
-    print_asyncapi(target)
+def test_asyncapi_lists_only_what_a_service_uses(capsys: pytest.CaptureFixture[str]) -> None:
+    print_asyncapi("billing:app")
     operations = json.loads(capsys.readouterr().out)["operations"]
-    listed = ", ".join(f"`{name}`" for name in operations)
-    assert f"| `{target}` | {listed} |" in PAGE.with_name("sharing-topics.md").read_text()
+    listed = " and ".join(f"`{name}`" for name in operations)
+    assert f"lists the operations {listed}." in PAGE.with_name("sharing-topics.md").read_text()
+
+    print_asyncapi("mailer:app")
+    assert list(json.loads(capsys.readouterr().out)["operations"]) == ["receive.invoices.mailer"]
 
 
 def build_app_with_two_topics(url: str, *, exactly_once: bool) -> RedBroker:

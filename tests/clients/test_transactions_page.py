@@ -22,11 +22,24 @@ async def records_of(topic: str, url: str, count: int) -> list[bytes]:
         return [each.value for each in found]
 
 
+async def copy_orders_to_stock(url: str) -> None:
+    """Run one pass of `consumer.transactions`, and commit it before leaving the loop."""
+    async with (
+        Producer(url) as producer,
+        Consumer("orders", storage=url, group_id="stock", auto_offset_reset="earliest") as consumer,
+    ):
+        async for work in consumer.transactions(producer, max_records=500):
+            for record in work:
+                work.send("stock", record.value, key=record.key)
+            await work.commit()
+            break
+
+
 async def test_the_examples_of_the_page_run(valkey: Server) -> None:
     url = f"{valkey.url}/7"
     with WorkerProcess(url) as worker:
         port = worker.wait_ready()
-        handler, without_input, own_loop, loop = re.findall(
+        handler, without_input, loop = re.findall(
             r"^```python\n(.*?)^```", (ROOT / "docs" / "guides" / "transactions.md").read_text(), re.M | re.S
         )
         loop = loop.replace("localhost:9092", f"127.0.0.1:{port}")
@@ -41,6 +54,6 @@ async def test_the_examples_of_the_page_run(valkey: Server) -> None:
         async with names["app"].test() as test:
             await test.send("orders", {"id": 7, "cents": 500}, key="ann")
             assert [json.loads(value) for value in await test.sent("invoices")] == [{"order": 7, "cents": 500}]
-        for block in (own_loop, without_input):
-            await run(block.replace("redis://localhost:6379", url), "transactions.md", names)
+        await copy_orders_to_stock(url)
+        await run(without_input.replace("redis://localhost:6379", url), "transactions.md", names)
         assert set(await records_of("stock", url, 2)) == {b'{"id": 7, "cents": 500}', b"-1 tea"}
