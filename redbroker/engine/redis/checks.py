@@ -418,7 +418,7 @@ def describe_missing_replicas(
         server,
         f"{connected} of {replicas} replicas are connected",
         "acks=all is rejected while min.insync.replicas needs them",
-        f"start the missing replicas; if they were removed: {how_to_forget}, then restart the workers",
+        f"start the missing replicas; if they were removed: {how_to_forget}, then restart all workers and apps",
     )
 
 

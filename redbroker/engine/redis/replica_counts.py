@@ -13,8 +13,8 @@ was removed or moved to another master counts until the process restarts.
 A cluster reports all replicas, also those that have stopped. A single master lists only the connected ones. So that a
 worker that starts while a replica is down does not treat acks=all like acks=1, Redis stores the most replicas ever seen
 (`rb:{meta}:replicas`). Every process raises this number at its start and every `metadata_refresh_ms`. To lower it, run
-`DEL rb:{meta}:replicas` and restart the workers. Replicas that do not answer whether they are replicas count only while
-they are connected. The setting `replicas` replaces all of this.
+`DEL rb:{meta}:replicas` and restart all workers and apps. Replicas that do not answer whether they are replicas count
+only while they are connected. The setting `replicas` replaces all of this.
 """
 
 from __future__ import annotations

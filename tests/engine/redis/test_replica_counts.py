@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 
+from redbroker import RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
@@ -79,6 +80,23 @@ async def test_a_running_worker_logs_once_that_a_replica_is_missing(caplog: pyte
             await asyncio.to_thread(replica.start)
             await until(lambda: "all replicas are connected again" in caplog.text)
     assert caplog.text.count("0 of 1 replicas are connected") == 1
+
+
+async def test_an_app_without_workers_can_follow_the_fix_for_a_removed_replica(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    with a_master() as (master, replica):
+        async with RedBroker(master.url, metadata_refresh_ms=100, delivery_timeout_ms=5_000) as app:
+            orders = app.topic("orders", value=str, partitions=1)
+            await orders.send("with the replica")
+            await asyncio.to_thread(replica.kill)
+            await until(lambda: f"DEL {REPLICAS}, then restart all workers and apps" in caplog.text)
+            master.command("DEL", REPLICAS)
+            with pytest.raises(KafkaError, match="NOT_ENOUGH_REPLICAS"):
+                await orders.send("before the restart")
+        async with RedBroker(master.url, delivery_timeout_ms=5_000) as restarted_app:
+            await restarted_app.topic("orders", value=str, partitions=1).send("after the restart")
+        assert master.command("XLEN", "rb:{orders:0}:log") == 2
 
 
 async def test_a_missing_replica_is_logged_after_a_failover_in_a_cluster(caplog: pytest.LogCaptureFixture) -> None:
