@@ -389,7 +389,9 @@ class ShareReader:
                 if appended_count < DUE_MAX or missing_count <= 0:
                     break
         except KafkaError as error:
-            log.info("%s: delayed records will be appended later: %s", source.share.partition.name, error)
+            # An outage of Redis is logged where it is noticed. Here, it would repeat for each retry and partition.
+            level = logging.DEBUG if error.retriable else logging.INFO
+            log.log(level, "%s: delayed records will be appended later: %s", source.share.partition.name, error)
             source.append_retry_s = self._now_s() + APPEND_RETRY_S
             source.append_due_s = source.append_retry_s
         else:

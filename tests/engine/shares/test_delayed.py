@@ -132,6 +132,29 @@ async def test_other_records_do_not_wait_for_one_that_cannot_be_appended(
     assert calls == 2
 
 
+@pytest.mark.parametrize(
+    ("code", "level"), [(ErrorCode.KAFKA_STORAGE_ERROR, "DEBUG"), (ErrorCode.UNKNOWN_SERVER_ERROR, "INFO")]
+)
+async def test_an_append_that_fails_in_an_outage_is_logged_only_for_debugging(
+    engine: Engine,
+    topic: Topic,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    code: ErrorCode,
+    level: str,
+) -> None:
+    async def failing(topic: Topic, number: int) -> int:
+        raise KafkaError(code)
+
+    monkeypatch.setattr(engine.log, "append_due", failing)
+    caplog.set_level("DEBUG", logger=reader.log.name)
+    await add(engine, topic, 1)
+    ann = Member(engine, topic)
+    assert await ann.read() == []  # finds that a record is due
+    assert await ann.read() == []
+    assert {record.levelname for record in caplog.records if "appended later" in record.getMessage()} == {level}
+
+
 async def test_a_call_can_be_repeated_after_its_record_was_appended(engine: Engine, topic: Topic) -> None:
     """Its first reply was lost, and meanwhile the record is finished and its unique key has another record."""
     ann = Member(engine, topic)
