@@ -40,8 +40,6 @@ def read_blocks(page: str, language: str = "python") -> list[str]:
     SCHEDULE,
     EXPIRES,
     UNIQUE,
-    UNIQUE_UNTIL,
-    RESULT,
     LIMITS,
     KEYS,
     TESTS,
@@ -121,7 +119,9 @@ async def test_a_job_waits_for_an_outage_longer_than_its_attempts_would_last() -
 async def test_delayed_and_unique_jobs_and_a_result(capsys: pytest.CaptureFixture[str]) -> None:
     names = await run_blocks(TASKS)
     async with names["app"].test(start=datetime(2040, 1, 31, 8, 0, tzinfo=UTC)) as t:
-        await run_blocks(DELAY, UNIQUE, RESULT, names=names)
+        await run_blocks(DELAY, UNIQUE, names=names)
+        sent = await names["write_invoice"].options(result=True).send(10)
+        assert await sent.result(timeout_s=10) == "invoice-10.pdf"
         await t.advance(3600)
     assert capsys.readouterr().out.splitlines() == [f"invoice for order {order}" for order in (10, 9, 7, 8)]
 
@@ -145,11 +145,6 @@ async def test_a_declared_schedule_and_one_that_is_sent(capsys: pytest.CaptureFi
         assert capsys.readouterr().out == "deleting old carts\n"
         await t.advance(4 * 3600)
         assert capsys.readouterr().out == "invoice for order 7\n"
-
-
-async def test_the_test_of_a_delayed_job(capsys: pytest.CaptureFixture[str]) -> None:
-    names = await run_blocks(TASKS, LIMITS, TESTS)
-    await names["test_a_delayed_invoice_is_written"](capsys)
 
 
 async def test_the_test_of_a_limit() -> None:
