@@ -56,6 +56,17 @@ async def resolve_starts(cluster: OverRedis, application: Application, to: Posit
     return starts
 
 
+async def list_trimmed_inputs(cluster: OverRedis, application: Application) -> list[str]:
+    """Return the input topics of an application whose oldest records are deleted, for example by retention.
+
+    Compacted topics are left out, because they can begin later and still have the latest record of each key.
+    """
+    topics = cluster.get_topics()
+    compacted_names = {name for name, topic in topics.items() if topic.compacted}
+    starts = await resolve_starts(cluster, application, Position("start"))
+    return [name for name, offsets in starts.items() if max(offsets) > 0 and name not in compacted_names]
+
+
 def list_compacted_lookups(cluster: OverRedis, application: Application) -> list[str]:
     """Return the compacted topics from which the tables are made that the streams of an application look up."""
     operations = {operation.name: operation for part in application.parts for operation in part.operations}

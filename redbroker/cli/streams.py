@@ -149,6 +149,8 @@ def reset(
         counts = run_over_redis(settings, lambda cluster: count_skipping_dead_letters(cluster, name, position))
         for topic_name, count in counts.items():
             sentence += f"; skip {format_count(count, 'record')} that dead letters in {topic_name} name as resent"
+    if position == Position.parse("start"):
+        _warn_of_deleted_input(settings, name)
     if position != Position.parse("end"):
         _warn_of_compaction(settings, name)
     if confirm(sentence, yes=yes, dry_run=dry_run, output=output):
@@ -174,6 +176,20 @@ def delete(
     if confirm(_describe_deletion(settings, name), yes=yes, dry_run=dry_run, output=output):
         run_over_redis(settings, lambda cluster: delete_application(cluster, name))
         print_result(output, f"deleted {escape_controls(name)}", {"deleted": name})
+
+
+def _warn_of_deleted_input(settings: Settings, name: str) -> None:
+    """Print a note for each input topic that lacks records from which the state may have been computed."""
+    from redbroker.admin.streams import list_trimmed_inputs
+
+    async def load_topics(cluster: OverRedis) -> list[str]:
+        application = await load_application(cluster.engine, name)
+        return await list_trimmed_inputs(cluster, application)
+
+    for topic in run_over_redis(settings, load_topics):
+        print_note(
+            f"the oldest records of {topic} are deleted, for example by retention: results after the reset lack them"
+        )
 
 
 def _warn_of_compaction(settings: Settings, name: str) -> None:

@@ -259,6 +259,16 @@ def test_a_reset_names_the_compacted_topics_that_streams_look_up(storage: Server
     assert "compacted" not in command("streams", "reset", "shop", "--to", "end", "--dry-run").err
 
 
+def test_a_reset_names_the_input_that_it_cannot_read_again(storage: Server) -> None:
+    sum_orders(storage, [1, 10])
+    assert "oldest records" not in command("streams", "reset", "shop", "--dry-run").err
+
+    assert command("topic", "trim", "orders", "--before", "end", "--yes").code == 0
+    notes = command("streams", "reset", "shop", "--dry-run").err
+    assert re.findall(r"the oldest records of (\S+) are deleted", notes) == ["orders"]
+    assert "oldest records" not in command("streams", "reset", "shop", "--dry-run", "--to", "end").err
+
+
 def test_a_reset_mentions_dead_letters_only_if_it_reads_their_records_again(storage: Server) -> None:
     sum_orders(storage, [1])
     assert "dead letters" not in command("streams", "reset", "shop", "--dry-run").err
