@@ -84,13 +84,16 @@ async def test_another_app_reads_the_counts(
         await until_settled(app)
     await names["print_counts"]()
     assert capsys.readouterr().out.splitlines() == ["2", "{'be': 2}", "be 2"]
-    assert await asyncio.to_thread(names["read_count"], "be") == 2
-    async with names["reader"]:  # ends the thread that the blocking call has started
+    reader = RedBroker(application_id="words")
+    assert await asyncio.to_thread(lambda: reader.query("counts").blocking.get("be")) == 2
+    async with reader:  # ends the thread that the blocking call has started
         pass
 
 
 async def test_the_examples_of_windows_run() -> None:
-    app = (await run_examples("guides/stream-windows.md"))["app"]
+    names = await run_examples("guides/stream-windows.md")
+    names["spent"].to_table(store="closed-minutes")
+    app = names["app"]
     async with app.test() as t:
         for ms in (0, 20_000, 90_000):
             await t.send("payments", {"card": "7", "ms": ms, "cents": 100})

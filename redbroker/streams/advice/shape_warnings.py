@@ -1,6 +1,6 @@
 """The warnings at the start of an app, about shapes of a topology whose results can differ from those of SQL.
 
-Each has a section in docs/reference/details/streams.md#warnings-at-the-start.
+The manual lists these shapes in docs/reference/details/streams.md#warnings-at-the-start.
 """
 
 from __future__ import annotations

@@ -134,8 +134,7 @@ RULES = (
     Rule(
         "",
         "You begin to join, filter, map or group the results of a join that has `on=` and no `store=`.",
-        "The application continues with a warning, and [lacks the earlier results]"
-        "(details/stream-joins.md#you-use-the-results-of-a-join-by-foreign-key). If another such join loses its last"
+        "The application continues with a warning, and lacks the earlier results. If another such join loses its last"
         " use in the same version, the start can be refused.",
     ),
     Rule(
