@@ -312,7 +312,7 @@ def resend(
     send_all: AllOption = False,
     only_failed_group: Annotated[
         bool,
-        typer.Option("--only-failed-group", help="Send each one only to the group that failed on it."),
+        typer.Option("--only-failed-group", help="Only for older scripts. Use `redbroker dlq retry` instead."),
     ] = False,
     value: ValueOption = None,
     unchecked: UncheckedOption = False,
@@ -327,7 +327,7 @@ def resend(
     The headers of a dead letter name its topic. The question and --dry-run show these topics.
     The records get a new timestamp, and their key selects the partition.
     Every group that reads the topic receives a record: once, also if several failed on it.
-    To reach only the group that failed, use `redbroker dlq retry`, or --only-failed-group.
+    To reach only the group that failed, use `redbroker dlq retry`.
     The dead-letter topic keeps them, marked as resent.
     Ctrl-C stops after the dead letters that are being sent. If the process is killed,
     the next --all may send up to 100 dead letters twice.

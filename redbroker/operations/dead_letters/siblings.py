@@ -29,7 +29,7 @@ COMPARED_MAX = 100_000
 COMPARED_BYTES_MAX = 256 << 20
 REPEATS_RESULTS = (
     "Results can come twice: a stream application has already processed parts of a record that is sent whole for"
-    " another dead letter. To avoid that, first resend the dead letters of handlers with --only-failed-group."
+    " another dead letter. To avoid that, first resend the dead letters of handlers with `redbroker dlq retry`."
 )
 
 Position = tuple[int, int]

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 OTHER_SOURCE_NOTE = (
     "Some of these records have failed in another topic than the one that they are sent to, for example in a"
-    " dead-letter topic. To reach the handler that has failed, use --only-failed-group."
+    " dead-letter topic. To reach the handler that has failed, use `redbroker dlq retry`."
 )
 
 

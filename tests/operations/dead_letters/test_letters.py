@@ -41,8 +41,8 @@ def test_each_handler_of_a_group_gets_its_own_dead_letter_back(valkey: Server, t
     with running(app):
         asyncio.run(until(lambda: sum(row["dead"] for row in app.health()["subscriptions"]) == 3))
         is_fixed = True
-        assert "use --only-failed-group" in succeed(cluster.redis, "dlq resend ops.dlq --all --dry-run")
-        result = cluster.redis.json("dlq resend ops.dlq --all --only-failed-group --yes")
+        assert "use `redbroker dlq retry`" in succeed(cluster.redis, "dlq resend ops.dlq --all --dry-run")
+        result = cluster.redis.json("dlq retry ops.dlq --all --yes")
         assert result["sent"] == {"orders.ops.retry-0": 1, "orders.dlq.ops.retry-0": 1}
         asyncio.run(until(lambda: len(handled_topics) == 2))
     assert sorted(handled_topics) == ["orders", "orders.dlq"]
