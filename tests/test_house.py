@@ -511,6 +511,32 @@ def test_links_in_the_alerts_and_messages_of_earlier_releases_lead_to_their_text
     assert targets.items() >= {**expected, "Redis for production": "guides/redis.md"}.items()
 
 
+LATER_ALERTS = "AppRepeatsWork AppStalls JobRunsTooLong"
+"""Released alerts that have never linked to `OLD_PAGE`."""
+INSTALLED_LINKS = """
+    guides/django.md guides/durability.md guides/events.md guides/inbox.md guides/jobs.md guides/kubernetes.md
+    guides/kubernetes.md#a-bucket guides/kubernetes.md#clients-outside guides/kubernetes.md#metrics-and-alerts
+    guides/kubernetes.md#tls-and-passwords guides/kubernetes.md#who-may-connect guides/kubernetes.md#workers-by-cpu
+    guides/kubernetes.md#your-services guides/outbox.md guides/queues.md guides/quorum.md guides/redis.md
+    guides/schemas.md guides/security.md#redis guides/services.md guides/streams.md guides/testing.md guides/tiering.md
+    reference/protocol.md reference/settings.md
+"""
+"""What the messages, public docstrings, dashboards and manifests of 0.8.0 and 0.9.0 name, besides the runbooks."""
+
+
+def test_every_page_and_anchor_that_a_release_names_exists() -> None:
+    """Installed copies keep their links, also if the code no longer has them. So only add to these lists."""
+    alerts = [*INSTALLED_ALERTS.split(), *LATER_ALERTS.split()]
+    runbooks = [f"guides/runbooks.md#{alert.lower()}" for alert in alerts]
+    broken = []
+    for link in [*runbooks, *INSTALLED_LINKS.split()]:
+        name, _, anchor = link.partition("#")
+        page = ROOT / "docs" / name
+        if not page.exists() or (anchor and anchor not in anchors(page)):
+            broken.append(link)
+    assert not broken
+
+
 @for_each(DOCUMENTS)
 def test_every_path_in_a_document_exists(path: Path) -> None:
     named = re.findall(r"`((?:redbroker|workers|tests|bench|examples|docs)/[\w./-]+)`", path.read_text())
