@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Iterator
 from enum import Enum
 from typing import Any, get_args, get_type_hints
@@ -10,53 +11,80 @@ from typing import Any, get_args, get_type_hints
 from typer.main import get_command
 
 from docs.docstrings import fenced, markdown, page, prose, table
+from redbroker.base.earlier_names import FINDINGS
 from redbroker.cli.application import COMMANDS, build_application
+
+COMMON = {"--storage": "--storage URL", "--format": "--format json", "--yes": "--yes", "--dry-run": "--dry-run"}
+"""Options of many commands, as usage lines show them. The page explains them once, as `group delete` has them."""
+HEAD = ["argument or option", "default", ""]
+OLDER = [
+    ["`dlq resend --only-failed-group`", "[`dlq retry`](#redbroker-dlq-retry)"],
+    ["`consume --key` without a value", "[`consume --keys`](#redbroker-consume)"],
+    *([f"`{name}` in the JSON of `doctor`", f"`{present}`"] for name, present in FINDINGS.items()),
+]
+"""What stays only for older scripts, and what replaces it."""
 
 
 def commands_page() -> str:
     """docs/reference/commands.md."""
     root: Any = get_command(build_application([]))
+    sample_rows = describe_parameters(root.commands["group"].commands["delete"])
+    common_rows = [sample_rows[option] for option in COMMON]
     return page(
         "Commands",
         "their help",
         "`redbroker COMMAND --help` shows the same. [The guide](../guides/command-line.md) has common tasks.",
         table(["command", ""], [[f"[`{name}`](#redbroker-{name})", prose(text)] for name, text in COMMANDS.items()]),
         "These options stand before the command:",
-        parameters(root),
-        *(block for name in COMMANDS for block in section(f"redbroker {name}", root.commands[name])),
+        table(HEAD, list(describe_parameters(root).values())),
+        "## Common options",
+        "A command has these options if its usage line shows them.",
+        table(HEAD, common_rows),
+        *(block for name in COMMANDS for block in section(f"redbroker {name}", root.commands[name], common_rows)),
+        "## Only for older scripts",
+        table(["this works", "use instead"], OLDER),
     )
 
 
-def section(path: str, command: Any) -> Iterator[str]:
+def section(path: str, command: Any, common_rows: list[list[str]]) -> Iterator[str]:
     """A command and its subcommands."""
     inner = getattr(command, "commands", {})
     yield f"{'#' * len(path.split())} `{path}`"
+    rows = describe_parameters(command) if command.callback else {}
     if not inner:
         arguments = [each for each in command.params if each.param_type_name == "argument"]
         words = [spelling(each) if each.required else f"[{spelling(each)}]" for each in arguments]
-        yield fenced(" ".join([path, *words, *["[OPTIONS]"] * (len(command.params) > len(arguments))]))
+        common = [option for option in COMMON if rows.get(option) in common_rows]
+        rows = {name: row for name, row in rows.items() if name not in common}
+        if len(rows) > len(arguments):
+            words.append("[OPTIONS]")
+        words += [f"[{COMMON[option]}]" for option in common]
+        yield fenced(" ".join([path, *words]))
     yield from markdown(inspect.cleandoc(command.help or "").replace("\b\n", ""))
     yield from markdown(inspect.cleandoc(command.epilog or "").replace("\b\n", ""))
-    if command.params and command.callback:
-        yield parameters(command)
+    # The usage line says all about a required argument without a description.
+    if any(row[1:] != ["required", ""] or name.startswith("-") for name, row in rows.items()):
+        yield table(HEAD, list(rows.values()))
     for name, each in inner.items():
         if not each.hidden:
-            yield from section(f"{path} {name}", each)
+            yield from section(f"{path} {name}", each, common_rows)
 
 
-def parameters(command: Any) -> str:
-    """The table of arguments and options."""
+def describe_parameters(command: Any) -> dict[str, list[str]]:
+    """Return the table row of each argument and option, by its name."""
     types = get_type_hints(inspect.unwrap(command.callback))
-    rows = []
+    rows = {}
     for each in command.params:
         if not getattr(each, "hidden", False):
             default = str(getattr(each.default, "value", each.default))
             default = "required" if each.required else "" if default in ("None", "False", "[]", "") else f"`{default}`"
             kinds = leaves(types.get(each.name, str))
-            choices = ", ".join(f"`{one.value}`" for kind in kinds if issubclass(kind, Enum) for one in kind)
-            text = prose(each.help or "") + f" Values: {choices}." * bool(choices)
-            rows.append([f"`{spelling(each)}`", default, text])
-    return table(["argument or option", "default", ""], rows)
+            choices = [one.value for kind in kinds if issubclass(kind, Enum) for one in kind]
+            text = prose(each.help or "")
+            if not set(choices) <= set(re.findall(r"[\w-]+", text)):
+                text += f" Values: {', '.join(f'`{choice}`' for choice in choices)}."
+            rows[each.opts[0]] = [f"`{spelling(each)}`", default, text]
+    return rows
 
 
 def leaves(annotation: Any) -> list[type]:

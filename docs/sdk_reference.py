@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from typing import Any
 
 from docs.docstrings import fenced, markdown, page, prose, table
+from docs.sdk_settings import MAIN, format_type
+from redbroker.app.earlier_attributes import ATTRIBUTES
 from tests.interface.sdk import INTERNAL, Field, Public, everything
 
 PARTS = {
@@ -47,6 +49,15 @@ PROTOCOLS = {
     "__anext__": "anext()",
     "__next__": "next()",
 }
+ASYNC_CLASSES = {"BlockingApp": "RedBroker", "BlockingFunction": "JobFunction", "BlockingTopic": "TypedTopic"}
+"""The async class of a blocking one, unless its name only lacks the prefix."""
+WITHOUT_ASYNC = """\
+A blocking method has the arguments, result and errors of the async method that its row links to. Call it without
+`await`, and write `with` and `for` instead of `async with` and `async for`. Only methods that differ in more than
+that have a section here. In a blocking transaction, `t.send` returns None instead of a `Delivery`.
+
+You need not start an app to use `.blocking`. If the app does not run in this process, the first call starts it in a
+thread, without its handlers. A call that would block the event loop of the app raises RuntimeError."""
 
 
 @functools.cache
@@ -62,11 +73,40 @@ def parts() -> dict[str, list[Public]]:
 def sdk_page(part: str) -> str:
     """The page of one of `PARTS`."""
     title, guide, _ = PARTS[part]
-    names = ", ".join(f"[`{each.name}`](#{each.name.lower().replace('.', '')})" for each in parts()[part])
-    blocks = [block for each in parts()[part] for block in section(each)]
-    return page(
-        f"SDK: {title}", "docstrings", f"New to this part? Read [the guide](../guides/{guide}) first.", names, *blocks
-    )
+    blocks = [f"New to this part? Read [the guide](../guides/{guide}) first."]
+    if part == "blocking":
+        blocks.append(WITHOUT_ASYNC)
+    blocks.append(", ".join(f"[`{public.name}`](#{format_anchor(public.name)})" for public in parts()[part]))
+    for public in parts()[part]:
+        blocks += section(public)
+    if part == "app":
+        blocks += describe_earlier_attributes()
+    return page(f"SDK: {title}", "docstrings", *blocks)
+
+
+def format_anchor(name: str) -> str:
+    """Return the anchor of a class, function or method."""
+    return name.lower().replace(".", "")
+
+
+def format_link(public: Public, method: str) -> str:
+    """Return a link to the section of a method."""
+    part = next(part for part, classes in parts().items() if public in classes)
+    name = f"{public.name}.{method}"
+    return f"[`{name}`](sdk-{part}.md#{format_anchor(name)})"
+
+
+def list_public() -> list[Public]:
+    """Return the classes and functions of all pages."""
+    return [public for classes in parts().values() for public in classes]
+
+
+def describe_earlier_attributes() -> Iterator[str]:
+    """Yield the section with the deprecated attributes of an app."""
+    rows = [[f"`app.{name}`", prose(earlier.successor)] for name, earlier in ATTRIBUTES.items() if earlier.successor]
+    yield "## Only for older programs"
+    yield "These attributes of `RedBroker` work, but reading one issues a `DeprecationWarning`."
+    yield table(["attribute", "use instead"], rows)
 
 
 def section(public: Public) -> Iterator[str]:
@@ -75,7 +115,9 @@ def section(public: Public) -> Iterator[str]:
     value = public.value
     yield f"## `{name}`"
     lines = [f"from {public.module} import {value.__name__}"] if public.module else []
-    if lines := lines + ([signature(value.__name__, value)] if public.is_called else []):
+    if public.is_called:
+        lines.append(signature(value.__name__, value))
+    if lines:
         yield fenced("\n\n".join(lines), "python")
     text = inspect.getdoc(value) or ""
     rows = {}
@@ -92,16 +134,54 @@ def section(public: Public) -> Iterator[str]:
         yield f"A subclass of {' and '.join(f'`{base.__name__}`' for base in value.__bases__)}."
     if uses := [f"`{PROTOCOLS[each]}`" for each in public.members if each in PROTOCOLS]:
         yield f"It supports {', '.join(uses)}."
-    if fields := [
-        field(value, each, kind, rows.get(each, "")) for each, kind in public.members.items() if isinstance(kind, Field)
-    ]:
-        yield table(["attribute", "type", ""], fields)
-    for each, member in public.members.items():
+    fields = {name: member for name, member in public.members.items() if isinstance(member, Field)}
+    if issubclass(value, Exception):  # its section names the base class, which shows the attributes of both
+        for base in list_bases(public):
+            fields = {name: kind for name, kind in fields.items() if name in rows or name not in base.members}
+    if fields:
+        attributes = [field(value, name, kind, rows.get(name, "")) for name, kind in fields.items()]
+        yield table(["attribute", "type", ""], attributes)
+    yield from describe_methods(public)
+
+
+def list_bases(public: Public) -> list[Public]:
+    """Return the base classes that have a section of their own."""
+    return [base for base in list_public() if base.value in public.value.__mro__[1:]]
+
+
+def describe_methods(public: Public) -> Iterator[str]:
+    """Yield a table of the blocking methods that only wait for an async one, and a section for each other method."""
+    rows = []
+    blocks = []
+    for name, member in public.members.items():
         function = getattr(member, "__func__", member)
-        if not isinstance(member, Field) and (each not in PROTOCOLS or function.__doc__):
-            yield f"### `{name}.{each}`"
-            yield fenced(signature(each, function, bound=not isinstance(member, staticmethod)), "python")
-            yield from markdown(inspect.getdoc(function) or "")
+        if isinstance(member, Field) or (name in PROTOCOLS and not function.__doc__):
+            continue
+        if async_class := find_async_class(public, name):
+            rows.append([f"`{public.name}.{name}`", format_link(async_class, name)])
+            continue
+        blocks.append(f"### `{public.name}.{name}`")
+        if bases := [base for base in list_bases(public) if base.members.get(name) is member]:
+            blocks.append(f"See {format_link(bases[0], name)}.")
+        else:
+            blocks.append(fenced(signature(name, function, bound=not isinstance(member, staticmethod)), "python"))
+            blocks += markdown(inspect.getdoc(function) or "")
+    if rows:
+        yield table(["method", "blocking form of"], rows)
+    yield from blocks
+
+
+def find_async_class(public: Public, method: str) -> Public | None:
+    """Return the async class of a blocking one if both have this method with the same signature, and else None."""
+    name = ASYNC_CLASSES.get(public.name) or re.sub(r"^blocking\.|^Blocking", "", public.name)
+    if name == public.name:
+        return None
+    async_class = next(other for other in list_public() if other.name == name)
+    if method not in async_class.members:
+        return None
+    blocking_signature = str(inspect.signature(public.members[method]))
+    async_signature = str(inspect.signature(async_class.members[method]))
+    return async_class if blocking_signature == async_signature.replace("AsyncIterator", "Iterator") else None
 
 
 def field(cls: type, name: str, found: Field, text: str) -> list[str]:
@@ -139,6 +219,8 @@ def signature(name: str, value: Any, *, bound: bool = False) -> str:
         words.insert(kinds.index(inspect.Parameter.KEYWORD_ONLY), "*")
     if count := kinds.count(inspect.Parameter.POSITIONAL_ONLY):
         words.insert(count, "/")
+    if name == "RedBroker":  # as an editor expands `**settings`
+        words[-1:-1] = ["*", *(f"{keyword}: {format_type(keyword)} = ..." for keyword in MAIN)]
     head = "class" if inspect.isclass(value) else "async def" if inspect.iscoroutinefunction(value) else "def"
     line = f"{head} {name}({', '.join(words)}){result}"
     return (

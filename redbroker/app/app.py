@@ -75,9 +75,26 @@ V = TypeVar("V", default=bytes)
 class RedBroker(StreamSources, EarlierAttributes):
     """One service: you declare its topics, handlers, job queues and streams on this object, and then run it.
 
-    `storage` is the URL of Redis, a `kafka://` URL, or a `Connection` to share. The keywords are the settings of the
-    app's producer, its consumers and the storage; an unknown or invalid one raises `SettingsError`. `topic.subscribe`
-    accepts settings for one consumer. Nothing connects before `async with`, `run` or `test`. Everything it can do:
+    `storage` is the URL of Redis, a `kafka://` URL, or a `Connection` to share. Without it, the app uses
+    `REDBROKER_STORAGE_URL`, or else an embedded Redis. All keywords are optional, and most apps need only these:
+
+    - `service_name`: the name of the service in the console. Give each service its own
+    - `application_id`: the name of a stream application and its state. An app with streams needs it
+    - `auto_offset_reset`: where a new group starts: "earliest" (the default), "latest", or "by_duration:1h"
+    - `session_timeout_ms`: how long a group waits for a silent process, before others get its partitions
+    - `delivery_timeout_ms`: how long `send` tries to store a record before it raises. Default: "2m"
+    - `max_block_ms`: how long `send` waits before that, to find the topic or room in the buffer. Default: "1m"
+    - `app_http`: the address on which `run` serves probes and metrics, such as "0.0.0.0:8080"
+    - `key_prefix`: the prefix of all Redis keys. Apps that share topics need the same one. Default: "rb"
+    - `storage_password_file`: the file with the Redis password
+    - `storage_tls_ca_file`: the file with the CA certificates for `rediss://`
+    - `storage_start_ms`: how long the start waits for Redis. Default: "1m", but an app with an outbox does not wait
+    - `schema_registry_url`: the schema registry, for topics with a schema
+
+    docs/reference/sdk-settings.md lists the other keywords by subject. An unknown or invalid one raises
+    `SettingsError`. `topic.subscribe` accepts settings for one consumer.
+
+    Nothing connects before `async with`, `run` or `test`. Everything an app can do:
 
         app = RedBroker("redis://localhost:6379", session_timeout_ms=10_000, application_id="shop")
         lines = app.topic("lines", value=str, partitions=4)

@@ -1,4 +1,4 @@
-"""Names of earlier versions. They work for ever; help and documentation show only the present ones."""
+"""Names of earlier versions. They work for ever; help and guides show only the present ones."""
 
 from __future__ import annotations
 

@@ -288,12 +288,46 @@ class Naming(TypedDict, total=False):
     of the app's module."""
 
 
-class AppSettings(ConnectionSettings, Sending, Reading, Naming, total=False):
-    """Settings of `RedBroker`."""
+class MainSettings(TypedDict, total=False):
+    """Settings that most apps need."""
 
+    service_name: str | None
+    """Name of the service in the console and in `redbroker group describe`. Default: `application_id`, or else the name
+    of the app's module."""
     application_id: str | None
     """Name of the stream application: of its group and its state, and the first part of the names of its internal
     topics. Processes with the same name share the work."""
+    auto_offset_reset: str
+    """Where to start without a committed offset, or if its record was deleted: earliest, latest, by_duration:1h or
+    by_duration:PT1H (records of the last hour) or none (an error). Default in an app: earliest."""
+    session_timeout_ms: int | Span | None
+    """After this time without a heartbeat, the group removes the member and reassigns its partitions. Unset:
+    group_consumer_session_timeout_ms."""
+    delivery_timeout_ms: int | Span
+    """A record fails if it is not stored within this time."""
+    max_block_ms: int | Span
+    """How long `send` waits while the buffer is full, and how long an unknown topic is looked up (at least 1 s)."""
+    app_http: str | None
+    """HOST:PORT on which `app.run()` of the SDK serves its probes and metrics, for example 0.0.0.0:8080. If unset, it
+    opens no port. Workers, and apps that start in another way, ignore it."""
+    key_prefix: str
+    """Prefix of every Redis key: at most 32 letters, digits, '.', '_' and '-'."""
+    storage_password_file: Path | str | None
+    """File with the Redis password. It is read for each new connection, so a new password needs no restart."""
+    storage_tls_ca_file: Path | str | None
+    """File with the CA certificates for rediss://."""
+    storage_start_ms: int | Span
+    """How long a worker or an app waits for Redis when it starts. The log shows the reason. Unless you set this, an app
+    with an outbox starts without Redis, and waits for it without a limit."""
+    schema_registry_url: str | None
+    """Confluent-compatible schema registry: http(s)://[USER:PASSWORD@]HOST:PORT, or several of its URLs with commas
+    between them. Apps need it for topics with a schema. With it, the console, `consume` and `dlq show` decode such
+    records."""
+
+
+class AppSettings(MainSettings, Naming, Sending, Reading, ConnectionSettings, total=False):
+    """Settings of `RedBroker`. Editors show them in the order of the base classes."""
+
     state_cache_bytes: int
     """Memory for state that this process has read or changed. All its stores share it. Redis has the state, too."""
     timestamp_after_max_ms: int | Span

@@ -1,4 +1,4 @@
-"""Limits and intervals that suit all installations. The manual does not list them.
+"""Limits and intervals that suit all installations. The manual promises no values for most of them.
 
 They stay settings: earlier versions offered them, and users raise a limit when an error names it.
 """
