@@ -1,0 +1,49 @@
+# shop.py
+"""The events of the shop, and their handlers."""
+
+import os
+
+import httpx
+from models import Invoice, engine
+from pydantic import BaseModel
+
+from redbroker import Context, RedBroker, Retry
+
+MAIL_URL = os.environ["MAIL_URL"]
+TAX_PERCENT = {"DE": 19, "FR": 20}
+
+
+class Placed(BaseModel):
+    """A customer has ordered."""
+
+    order_id: int
+    cents: int
+    country: str
+
+
+class Billed(BaseModel):
+    """An order has its invoice."""
+
+    order_id: int
+    cents: int
+
+
+app = RedBroker()
+orders = app.topic("orders", key=str, value=Placed, partitions=6)
+invoices = app.topic("invoices", key=str, value=Billed, partitions=6)
+outbox = app.outbox(engine)
+inbox = app.inbox(engine)
+
+
+@orders.subscribe(group="billing", inbox=inbox, to=invoices, retry=Retry(), dlq="orders.dlq")
+def bill(event: Placed, ctx: Context) -> Billed:
+    cents = event.cents + event.cents * TAX_PERCENT[event.country] // 100
+    ctx.db.add(Invoice(order_id=event.order_id, cents=cents))
+    return Billed(order_id=event.order_id, cents=cents)
+
+
+@invoices.subscribe(group="mails", retry=Retry(outage_on=(httpx.TransportError,)), dlq="invoices.dlq")
+def mail(event: Billed, ctx: Context) -> None:
+    message = {"to": ctx.key, "text": f"Please pay {event.cents} cents."}
+    response = httpx.post(MAIL_URL, json=message, headers={"Idempotency-Key": f"invoice-{event.order_id}"})
+    response.raise_for_status()

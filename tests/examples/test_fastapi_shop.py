@@ -1,0 +1,282 @@
+"""A user follows docs/guides/production.md, with real processes and servers. SQL says whether the shop is right."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import httpx
+import pytest
+import sqlalchemy as sa
+
+from tests.support.postgres import INITDB, Postgres
+from tests.support.programs import ROOT
+from tests.support.servers import Server, free_port, wait_until
+from tests.support.tools import missing
+
+PROJECT = ROOT / "examples" / "fastapi_shop"
+PAGE = (ROOT / "docs" / "guides" / "production.md").read_text()
+RUN_HANDLERS = "redbroker run shop:app --processes 2 --http 127.0.0.1:8080"
+WAIT_S = 90
+UNBILLED_ORDERS = "SELECT id FROM orders EXCEPT SELECT order_id FROM invoices"
+BLOCKED_HANDLERS = "SELECT pid FROM pg_locks WHERE relation = 'invoices'::regclass AND NOT granted"
+
+
+def test_the_page_shows_each_file_of_the_example() -> None:
+    blocks = re.findall(r"^```python\n(.*?)^```", PAGE, re.M | re.S)
+    shown_files = {block.split()[1]: block for block in blocks}
+    assert shown_files == {str(path.relative_to(PROJECT)): path.read_text() for path in PROJECT.rglob("*.py")}
+
+
+class Shop:
+    """Runs the commands of the page in a folder, with free ports in place of the page's."""
+
+    def __init__(self, folder: Path, redis: Server, postgres: Postgres, stack: contextlib.ExitStack) -> None:
+        self.folder = folder
+        self.redis = redis
+        self.postgres = postgres
+        self.stack = stack
+        self.web_port = free_port()
+        self.probe_port = free_port()
+        self.mail_port = free_port()
+        self.mails: set[tuple[str, str, str]] = set()
+        self.accepted_ids: list[int] = []
+        database_url = postgres.new_database()
+        self.engine = sa.create_engine(database_url, poolclass=sa.NullPool)
+        variables = {
+            "REDBROKER_STORAGE_URL": redis.url,
+            "DATABASE_URL": database_url,
+            "MAIL_URL": f"http://127.0.0.1:{self.mail_port}/mails",
+        }
+        assert re.findall(r"^export (\w+)=", PAGE, re.M) == list(variables)
+        self.environment = {**os.environ, **variables, "PYTHONPATH": str(ROOT)}
+
+    def build_command(self, line: str) -> list[str]:
+        ports = {"8000": str(self.web_port), "127.0.0.1:8080": f"127.0.0.1:{self.probe_port}"}
+        # With -P, the folder is not in `sys.path`, as when the user calls the installed program.
+        return [sys.executable, "-P", "-m", *(ports.get(word, word) for word in shlex.split(line))]
+
+    def run(self, line: str) -> str:
+        """Run a command, which must succeed, and return its output."""
+        command = self.build_command(line)
+        done = subprocess.run(command, cwd=self.folder, env=self.environment, capture_output=True, text=True)
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def follow(self, line: str) -> None:
+        """Run a command of the page, and check that it prints what the page shows."""
+        assert line in PAGE
+        output = self.run(line)
+        for shown_line in re.findall(rf"^\$ {re.escape(line)}\n(.*)", PAGE, re.M):
+            for part in shown_line.split("…"):
+                assert " ".join(part.split()) in " ".join(output.split()), output
+
+    def start(self, line: str, *ports: int) -> subprocess.Popen[bytes]:
+        """Start a server of the page, and wait until it is alive on these ports."""
+        assert line in PAGE
+        command = self.build_command(line)
+        with (self.folder / "log").open("a") as log:
+            process = subprocess.Popen(command, cwd=self.folder, env=self.environment, stdout=log, stderr=log)
+        self.stack.enter_context(process)
+        self.stack.callback(process.terminate)
+        wait_until(lambda: all(is_ok(port, "/livez") for port in ports), WAIT_S)
+        return process
+
+    def start_handlers(self) -> subprocess.Popen[bytes]:
+        process = self.start(RUN_HANDLERS, self.probe_port, self.probe_port + 1)
+        wait_until(lambda: self.passes("/readyz"), WAIT_S)
+        return process
+
+    def start_mail_provider(self) -> None:
+        """Accept mails. Equal requests with the same idempotency key count as one."""
+        mails = self.mails
+
+        class Provider(BaseHTTPRequestHandler):
+            def do_POST(self) -> None:
+                message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
+                mails.add((self.headers["Idempotency-Key"], message["to"], message["text"]))
+                self.send_response_only(204)
+                self.end_headers()
+
+        server = self.stack.enter_context(ThreadingHTTPServer(("127.0.0.1", self.mail_port), Provider))
+        threading.Thread(target=server.serve_forever).start()
+        self.stack.callback(server.shutdown)
+
+    def passes(self, path: str) -> bool:
+        return is_ok(self.probe_port, path) and is_ok(self.probe_port + 1, path)
+
+    def load_health(self, group: str) -> list[dict[str, Any]]:
+        """Return what each process reports about its subscription for a group."""
+        subscriptions = []
+        for port in (self.probe_port, self.probe_port + 1):
+            subscriptions += request("GET", port, "/healthz").json()["subscriptions"]
+        return [subscription for subscription in subscriptions if subscription["group"] == group]
+
+    def has_outage(self, group: str) -> bool:
+        return any(subscription.get("outage") for subscription in self.load_health(group))
+
+    def order(self, cart: dict[str, Any]) -> httpx.Response:
+        response = request("POST", self.web_port, "/orders", cart)
+        if response.is_success:
+            self.accepted_ids.append(response.json()["id"])
+        return response
+
+    def order_many(self) -> None:
+        for number in range(10):
+            self.order({"customer": f"customer-{number}", "cents": 100 * number, "country": "FR"}).raise_for_status()
+
+    def query(self, sql: str) -> list[tuple[Any, ...]]:
+        with self.engine.connect() as db:
+            return [tuple(row) for row in db.execute(sa.text(sql))]
+
+    @contextlib.contextmanager
+    def while_billing(self) -> Iterator[None]:
+        """Place orders, and hold their handlers in the middle of their transactions during the block."""
+        with self.engine.connect() as db:
+            db.execute(sa.text("LOCK TABLE invoices"))
+            self.order_many()
+            wait_until(lambda: self.query(BLOCKED_HANDLERS), WAIT_S)
+            yield
+            db.invalidate()  # a rollback would fail if the block has stopped the server
+
+    def check_each_order_is_billed_and_mailed_once(self) -> None:
+        wait_until(lambda: not self.query(UNBILLED_ORDERS) and len(self.mails) >= len(self.accepted_ids), WAIT_S)
+        totals = self.query("""
+            SELECT id, customer, cents * CASE country WHEN 'DE' THEN 119 WHEN 'FR' THEN 120 ELSE 122 END / 100
+            FROM orders ORDER BY id""")
+        assert [order_id for order_id, _, _ in totals] == self.accepted_ids
+        invoices = self.query("SELECT order_id, cents FROM invoices ORDER BY order_id")
+        assert invoices == [(order_id, cents) for order_id, _, cents in totals]
+        assert self.mails == {
+            (f"invoice-{order_id}", customer, f"Please pay {cents} cents.") for order_id, customer, cents in totals
+        }
+
+
+def request(method: str, port: int, path: str, body: Any = None) -> httpx.Response:
+    # There is no TLS here, and to load the certificates for each request takes long.
+    return httpx.request(method, f"http://127.0.0.1:{port}{path}", json=body, timeout=WAIT_S, verify=False)
+
+
+def is_ok(port: int, path: str) -> bool:
+    try:
+        return request("GET", port, path).is_success
+    except httpx.TransportError:
+        return False
+
+
+def kill_handlers(shop: Shop, command: subprocess.Popen[bytes]) -> None:
+    """Kill both processes of `redbroker run`, and the command, which would start them again."""
+    process_ids = re.findall(r"Starts as process (\d+)", (shop.folder / "log").read_text())
+    command.send_signal(signal.SIGSTOP)
+    for process_id in process_ids[-2:]:
+        os.kill(int(process_id), signal.SIGKILL)
+    command.kill()
+    command.wait()
+
+
+def stop(process: subprocess.Popen[bytes]) -> None:
+    process.terminate()
+    assert process.wait(WAIT_S) == 0
+
+
+@pytest.fixture
+def shop(tmp_path: Path) -> Iterator[Shop]:
+    """An empty folder, an empty database, and a Redis with the settings of the checklist."""
+    if INITDB is None:
+        missing("postgresql")
+    options = []
+    for name, value in re.findall(r"^   (append\w+|maxmemory\S*) (\w+)$", PAGE, re.M):
+        options += [f"--{name}", value]
+    log = tmp_path / "log"
+    log.touch()
+    with Server(*options) as redis, Postgres("-F") as postgres, contextlib.ExitStack() as stack:
+        yield Shop(tmp_path, redis, postgres, stack)
+    print(log.read_text())
+
+
+def set_up_project(shop: Shop) -> None:
+    shop.follow("alembic init migrations")
+    shutil.copytree(PROJECT, shop.folder, dirs_exist_ok=True)
+    shop.follow('alembic revision --autogenerate -m "Create the tables"')
+    shop.follow("alembic upgrade head")
+    shop.follow("redbroker doctor")
+
+
+def place_orders_and_find_dead_letter(shop: Shop) -> None:
+    """The mail provider is away for as long as all attempts at Bob's order take."""
+    for cart, shown_response in re.findall(r"^\$ curl -s 127.0.0.1:8000/orders --json '(.*)'\n(.*)", PAGE, re.M):
+        assert shop.order(json.loads(cart)).text == shown_response
+    shop.follow("pytest -q")
+    wait_until(lambda: shop.has_outage("mails"), WAIT_S)
+    wait_until(lambda: "KeyError" in shop.run("redbroker dlq list orders.dlq"), WAIT_S)
+    assert shop.query(UNBILLED_ORDERS) == [(2,)]
+    assert all(shop.passes(path) for path in ("/livez", "/readyz", "/metrics"))
+    shop.start_mail_provider()
+    wait_until(lambda: shop.mails, WAIT_S)
+    shop.follow("redbroker dlq list orders.dlq")
+    shop.follow("redbroker dlq show orders.dlq 0:0")
+
+
+def crash_redis(shop: Shop) -> None:
+    with shop.while_billing():
+        shop.redis.kill()
+    shop.order_many()
+    assert shop.passes("/livez")
+    shop.redis.start()
+
+
+def crash_database(shop: Shop) -> None:
+    with shop.while_billing():
+        shop.postgres.stop(crash=True)
+    assert shop.order({"customer": "cid", "cents": 100, "country": "DE"}).status_code == 500
+    wait_until(lambda: shop.has_outage("billing"), WAIT_S)
+    assert shop.passes("/readyz")
+    shop.postgres.start()
+
+
+@pytest.mark.timeout(600)
+def test_each_order_is_billed_once_despite_a_dead_letter_outages_and_a_kill(shop: Shop) -> None:
+    set_up_project(shop)
+    handlers = shop.start_handlers()
+    shop.start("uvicorn web:api --port 8000", shop.web_port)
+    shop.follow("redbroker topic config orders --set retention.ms=10d")
+    assert "WARNING" not in (shop.folder / "log").read_text()
+
+    place_orders_and_find_dead_letter(shop)
+    source = shop.folder / "shop.py"
+    source.write_text(source.read_text().replace('"FR": 20', '"FR": 20, "IT": 22'))
+    stop(handlers)
+    handlers = shop.start_handlers()
+    shop.follow("redbroker dlq retry orders.dlq --all --yes")
+    shop.check_each_order_is_billed_and_mailed_once()
+
+    crash_redis(shop)
+    shop.check_each_order_is_billed_and_mailed_once()
+    crash_database(shop)
+    shop.check_each_order_is_billed_and_mailed_once()
+
+    with shop.while_billing():
+        kill_handlers(shop, handlers)
+    shop.order_many()
+    handlers = shop.start_handlers()
+    shop.check_each_order_is_billed_and_mailed_once()
+
+    # A crash repeats an event only by chance. This repeats them all.
+    stop(handlers)
+    shop.run("redbroker group seek billing --to start --yes")
+    shop.start_handlers()
+    order_count = len(shop.accepted_ids)
+    wait_until(lambda: sum(health["inbox_skipped"] for health in shop.load_health("billing")) >= order_count, WAIT_S)
+    shop.check_each_order_is_billed_and_mailed_once()
