@@ -66,6 +66,11 @@ async def test_an_async_session_stores_an_order_with_its_event(names: dict[str, 
 async def test_an_inserted_row_adds_its_event_and_a_rollback_undoes_a_savepoint(names: dict[str, Any]) -> None:
     run_examples(names, read_examples("guides/outbox.md")[0], *read_examples("reference/details/outbox.md"))
     names["engine"].dispose()  # the listener applies only to new connections
+
+    @sa.event.listens_for(names["Order"], "after_insert")
+    def announce(_mapper: Any, connection: sa.Connection, order: Any) -> None:
+        names["outbox"].add(connection, names["orders"], {"customer": order.customer}, key=order.customer)
+
     with names["Session"].begin() as db:
         db.add(names["Order"](customer="ann"))
     with names["Session"]() as db:
@@ -82,11 +87,12 @@ async def test_each_group_with_an_inbox_bills_a_repeated_event_once(names: dict[
     async with names["app"].test() as t:
         for _ in range(2):
             await t.send("orders", {"customer": "ann"}, headers=[("outbox-id", b"orders/1")])
+            await names["bills"].send({"customer": "ann"}, headers=[("outbox-id", b"bills/1")])
         await t.settle()
         assert await t.sent("invoices") == [{"customer": "ann"}]
         assert not t.failures
-    group_count = 4
-    assert read_column(names["engine"], "SELECT customer FROM invoices") == ["ann"] * group_count
+    reader_count = 4  # three groups and a queue
+    assert read_column(names["engine"], "SELECT customer FROM invoices") == ["ann"] * reader_count
 
 
 async def test_tenants_share_one_outbox(names: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
