@@ -1,10 +1,4 @@
-"""A Django project with jobs, as docs/guides/django.md describes it.
-
-python manage.py migrate --run-syncdb
-python manage.py runserver
-DJANGO_SETTINGS_MODULE=config.settings redbroker run config.broker:app  # as often as you like
-python manage.py test
-"""
+"""A Django project with jobs. docs/guides/django.md shows how to run it."""
 
 import os
 import sys

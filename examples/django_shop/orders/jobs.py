@@ -1,21 +1,29 @@
 """The jobs of this Django app."""
 
-from config.broker import mails
-from django.core.mail import send_mail
+from smtplib import SMTPServerDisconnected
 
-from orders.models import Order
+from config.broker import billing
+from django.core.mail import send_mail
+from django.db import transaction
+
+from orders.models import Invoice, Order
 from redbroker import Retry
 
-
-@mails.function(retry=Retry(attempts=3, backoff_s=60))
-def confirm(order_id: int) -> None:
-    order = Order.objects.get(pk=order_id)
-    if not order.is_confirmed:  # a job can run twice
-        send_mail(f"Order {order.pk}", "Thank you.", None, [order.email])
-        Order.objects.filter(pk=order_id).update(is_confirmed=True)
+TAX_PERCENT = {"DE": 19, "FR": 20}
+MAIL_OUTAGE = (ConnectionError, TimeoutError, SMTPServerDisconnected)
 
 
-@mails.function(every="*/15 * * * *")
-def confirm_forgotten() -> None:
-    for order_id in Order.objects.filter(is_confirmed=False).values_list("pk", flat=True):
-        confirm.options(unique=f"confirm-{order_id}").blocking.send(order_id)
+@billing.function(retry=Retry(attempts=3, backoff_s=2, outage_on=MAIL_OUTAGE))
+def bill(order_id: int) -> None:
+    with transaction.atomic():
+        order = Order.objects.select_for_update().get(pk=order_id)
+        if order.invoice_set.exists():  # a job can run twice
+            return
+        cents = order.cents + order.cents * TAX_PERCENT[order.country] // 100
+        Invoice.objects.create(order=order, cents=cents)
+        send_mail(f"Order {order.pk}", f"Please pay {cents} cents.", None, [order.email])
+
+
+@billing.function(every="0 6 * * *", tz="Europe/Berlin")
+def report() -> None:
+    send_mail("Report", f"Invoices so far: {Invoice.objects.count()}", None, ["office@example.com"])

@@ -1,18 +1,24 @@
-"""A view that sends a job."""
+"""A view that sends a job with its transaction."""
 
-from django.db import transaction
+from config.broker import outbox
+from django.db import connection, transaction
+from django.forms import modelform_factory
 from django.http import HttpRequest, JsonResponse
 from django.urls import path
 
-from orders.jobs import confirm
+from orders.jobs import bill
 from orders.models import Order
 
+OrderForm = modelform_factory(Order, fields=["email", "country", "cents"])
 
-@transaction.atomic
+
 def buy(request: HttpRequest) -> JsonResponse:
-    order = Order.objects.create(email=request.POST["email"])
-    job = confirm.options(unique=f"confirm-{order.pk}").blocking
-    transaction.on_commit(lambda: job.send(order.pk), robust=True)
+    form = OrderForm(request.POST)
+    if not form.is_valid():
+        return JsonResponse(form.errors, status=400)
+    with transaction.atomic():
+        order = form.save()
+        outbox.add(connection, bill, order.pk)
     return JsonResponse({"order": order.pk}, status=201)
 
 
