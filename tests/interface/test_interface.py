@@ -14,7 +14,7 @@ from tests.interface.sdk import _assigned, find_public_attributes, sdk
 HELP = """
 Programs, scripts, dashboards or other versions that use this would fail. Fix: keep it. A better form can have a new
 name. Only if it was a wrong result or a security hole, correct the line in tests/interface/{}.txt in the same commit,
-and describe the correction in docs/reference/details/upgrading-from-0-8.md."""
+and add what users must do to docs/guides/upgrading.md."""
 
 
 @pytest.mark.parametrize("name", LISTS)
