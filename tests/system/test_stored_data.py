@@ -24,6 +24,7 @@ from tests.support.repetitions import in_long
 from tests.support.servers import Server, redis_binary
 from tests.support.worker import response_of
 from tests.system.stored import (
+    job_options,
     job_sets,
     labels,
     limits,
@@ -34,7 +35,9 @@ from tests.system.stored import (
     resets,
     routes,
     seats,
+    skipped,
     streams_group,
+    weather,
 )
 from tests.system.stored.cluster import GROUPS, TOPICS, YEAR_2020_MS, a_worker, read_audit, until_forgotten
 from tests.system.stored.fixture import FIXTURES, a_folder, commands_of, finish, make, read, unpack
@@ -81,10 +84,11 @@ def quotas_of(fact: str) -> Any:
 
 
 def drop_what_expires_with_groups(stored: dict[str, Any]) -> None:
-    """Remove the groups from the facts, and the partition whose finished repairs are deleted with its group."""
+    """Remove the groups from the facts, and the partitions whose finished repairs are deleted with their groups."""
     del stored["groups"]
     for name in ("start", "records", f"from {YEAR_2020_MS + 5}", f"from {YEAR_2020_MS + 5_001}"):
         stored[name].pop(repairs.FINISHED_PARTITION, None)
+        stored[name].pop(skipped.FINISHED_PARTITION, None)
 
 
 def differences(before: Any, now: Any, place: str = "") -> list[str]:
@@ -167,7 +171,8 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
     with a_folder() as folder:
         facts = unpack(archive, folder)
         commands = commands_of(folder).read_bytes()
-    stored_names = *routes.STORED_NAMES, *seats.STORED_NAMES, *limits.STORED_NAMES, *job_sets.STORED_NAMES
+    programs = routes, seats, limits, job_sets, job_options, skipped, weather
+    stored_names = [name for program in programs for name in program.STORED_NAMES]
     assert [name for name in stored_names if name not in commands] == []
     assert facts["losses"] == [["a.b_c-D", 0, 20, 12, YEAR_2020_MS + 1000]]
     assert facts["apps"]["mailing"]["states"]["duplicate"] == "delayed"
@@ -177,6 +182,9 @@ def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server
     assert facts["apps"]["job_sets"] == job_sets.RESULTS
     assert facts["apps"]["repairs"] == repairs.RESULTS
     assert facts["apps"]["resets"] == resets.RESULTS
+    assert facts["apps"]["job_options"] == job_options.RESULTS
+    assert facts["apps"]["skipped"] == skipped.RESULTS
+    assert facts["apps"]["weather"] == weather.RESULTS
     assert facts["labels"]
     [mark] = facts["outbox_marks"]
     assert mark != UNMARKED

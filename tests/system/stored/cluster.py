@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
+import io
 import json
 import os
 import re
@@ -404,7 +405,7 @@ def read(worker: Process, *, has_all: bool) -> dict[str, Any]:
     for time_ms in (YEAR_2020_MS + 5, YEAR_2020_MS + 5_001):
         facts[f"from {time_ms}"] = offsets(admin, places, kafka.OffsetSpec.for_timestamp(time_ms))
     facts["end of epoch"] = end_of_epoch(worker.address, facts["records"]["orders 0"][0][-1])
-    facts["groups"] = read_groups(admin)
+    facts["groups"] = read_groups(admin, worker.address)
     return facts | (read_security(worker, admin) if has_all else {})
 
 
@@ -469,10 +470,34 @@ def text(value: Any) -> str:
     return whole if len(whole) < 60 else hashlib.sha256(whole.encode()).hexdigest()[:16]
 
 
-def read_groups(admin: Any) -> dict[str, Any]:
+def read_commits(address: str, group: str) -> list[list[Any]]:
+    """Return topic, partition, offset and metadata of each commit of a group.
+
+    confluent-kafka ends its own metadata with a zero byte, and reads random bytes after that of other clients.
+    """
+    name = group.encode()
+    [body] = ask(address, 9, 2, struct.pack(f">h{len(name)}si", len(name), name, -1))  # OffsetFetch: all topics
+    reply = io.BytesIO(body)
+
+    def read_number(size: int) -> int:
+        return int.from_bytes(reply.read(size), signed=True)
+
+    def read_text() -> str:
+        return reply.read(max(0, read_number(2))).decode()
+
+    commits = []
+    for _ in range(read_number(4)):
+        topic = read_text()
+        for _ in range(read_number(4)):
+            commits.append([topic, read_number(4), read_number(8), read_text().removesuffix("\0") or None])
+            assert read_number(2) == 0, "the partition has an error code"
+    assert read_number(2) == 0, "the group has an error code"
+    return sorted(commits)
+
+
+def read_groups(admin: Any, address: str) -> dict[str, Any]:
     """Type, members and committed offsets of all groups."""
     found = {each.group_id: each for each in admin.list_consumer_groups().result(WAIT_S).valid}
-    asked = {name: admin.list_consumer_group_offsets([ConsumerGroupTopicPartitions(name)]) for name in found}
     described = {each.group_id: each for each in done(admin.describe_consumer_groups(list(found)))}
     return {
         name: {
@@ -482,10 +507,7 @@ def read_groups(admin: Any) -> dict[str, Any]:
                 [member.group_instance_id, *(str(place) for place in member.assignment.topic_partitions)]
                 for member in described[name].members
             ],
-            "offsets": sorted(
-                [place.topic, place.partition, place.offset, place.metadata]
-                for place in done(asked[name])[0].topic_partitions
-            ),
+            "offsets": read_commits(address, name),
         }
         for name, each in found.items()
     }

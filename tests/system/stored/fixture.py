@@ -8,6 +8,8 @@ A fixture contains
     service.db  the outbox and the inbox of a service
     repairs.db  the inbox of the groups whose records were repaired
     jobs.json   the ids of its jobs
+    prints.db   an outbox whose jobs have options
+    prints.id   the id of a job with a tagged result
     facts.json  what `read` and `finish` returned in the version that stored the data, and where the folder was
 """
 
@@ -31,6 +33,7 @@ from tests.system.stored import (
     apps,
     cluster,
     depot,
+    job_options,
     job_sets,
     labels,
     limits,
@@ -41,6 +44,8 @@ from tests.system.stored import (
     resets,
     routes,
     seats,
+    skipped,
+    weather,
 )
 
 FIXTURES = Path(__file__).parent / "fixtures"
@@ -72,6 +77,8 @@ def make(archive: Path) -> None:
             if repairs.HAS_REPAIRS:
                 repairs.begin(storage, folder)
                 resets.begin(storage, folder)
+            if skipped.HAS_SKIPPED:
+                skipped.begin(storage)
             asyncio.run(begin_apps(storage, folder))
             if has_all:
                 cluster.until_tiered(storage)
@@ -114,6 +121,10 @@ async def begin_apps(storage: str, folder: Path) -> None:
             await limits.begin(storage, engine)
         if job_sets.HAS_SETS:
             await job_sets.begin(storage)
+        if weather.HAS_SUMMARIES:
+            await weather.begin(storage)
+        if job_options.HAS_OPTIONS:
+            await job_options.begin(storage, engine, folder)
         await depot.begin(storage, engine)
         await mailing.begin(storage, engine, folder)
     await apps.begin(storage)
@@ -165,6 +176,12 @@ def finish(worker: Process, storage: str, folder: Path, *, has_all: bool) -> Any
         finished["limits"] = of_limits
     if of_sets := asyncio.run(job_sets.finish(storage)):
         finished["job_sets"] = of_sets
+    if (folder / job_options.DATABASE).exists():
+        finished["job_options"] = asyncio.run(job_options.finish(storage, folder))
+    if of_skipped := skipped.finish(storage):
+        finished["skipped"] = of_skipped
+    if of_weather := asyncio.run(weather.finish(storage)):
+        finished["weather"] = of_weather
     if (folder / repairs.DATABASE).exists():
         finished["repairs"] = repairs.finish(storage, folder)
         finished["resets"] = resets.finish(storage)
