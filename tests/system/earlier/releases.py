@@ -37,12 +37,22 @@ NOT_RUN = {
 }
 """Why code of a release may not run, by its file. Other Python code that has not run is a failure."""
 
+RESTORE_ADVICE = r're.sub(r"dlq retry (\S+ \S+)", r"dlq resend \1 --only-failed-group", {})'
+"""Code that words the advice in an output as 0.9.0 did. The old tests then run the old command."""
+
 EDITS = {
     # Tests listen only on loopback.
     'script.replace("redis://': 'script.replace("0.0.0.0", "127.0.0.1").replace("redis://',
+    # A trace advises a shorter command for the same repair.
+    "output = run_command(line)": "output = " + RESTORE_ADVICE.format("run_command(line)"),
+    "all(expected in done.stdout": "all(expected in " + RESTORE_ADVICE.format("done.stdout"),
     # Inner names that have changed.
     "redbroker.engine.cluster.": "redbroker.engine.metadata.",
     "redbroker.reports.applications": "redbroker.admin.reports.applications",
+    "from redbroker.streams.shape_warnings": (
+        "from redbroker.streams.declare.topology import find_plan\nfrom redbroker.streams.advice.shape_warnings"
+    ),
+    "list_shape_warnings(app.topology": "list_shape_warnings(find_plan(app.topology)",
     "import applications_of": "import get_application_store as applications_of",
     "import context_of, mock_client": "import extract_context as context_of, get_mock_client as mock_client",
     "import field_of": "import make_user_field as field_of",
