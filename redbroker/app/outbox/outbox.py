@@ -17,6 +17,7 @@ from redbroker.app.outbox.marks import add_marks
 from redbroker.app.outbox.relay import OutboxUsage, Relay
 from redbroker.app.outbox.relay_watch import RelayWatch
 from redbroker.app.outbox.tenant_tables import Table
+from redbroker.app.outbox.uncommitted import get_session, listen_to_sessions, watch_session
 from redbroker.app.outbox.unsent_jobs import UnsentJobs
 from redbroker.app.outbox.wakeups import WAKE_RELAY, can_notify
 from redbroker.base.durations import Duration, to_ms
@@ -62,6 +63,8 @@ class Outbox:
         self._checks = EventChecks(declared.sender, strict=strict)
         self._usage = OutboxUsage()
         self._relay_watch = RelayWatch()
+        if not self._database.is_django:
+            listen_to_sessions()
 
         def create_relay() -> Relay:
             self._database.schema.use_current_context()
@@ -124,11 +127,15 @@ class Outbox:
         self._usage.has_added = True
         row = add_marks(event, self._declared.sender.app.connection.settings)
         insert = f"{INSERT} {WAKE_RELAY}" if can_notify(self._database) else INSERT
+        session = get_session(db)
+        begins_transaction = session is not None and not session.in_transaction()
 
         def insert_row(connection: Any) -> str:
             table = self._database.tenant_tables.insert(connection, insert, row)
             self._check_relay(connection, table)
             self._relay_watch.check_translated_schema(connection, table)
+            if session is not None:
+                watch_session(session, connection, event.topic, began_transaction=begins_transaction)
             return event.event_id
 
         return self._database.call_in_transaction(db, insert_row, strict=self._strict)

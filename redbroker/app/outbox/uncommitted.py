@@ -1,0 +1,133 @@
+"""Warns if a session of SQLAlchemy ends with events, but without a commit, a rollback or an exception.
+
+In doubt, nothing is logged. For example, the end of a savepoint counts as a decision about all earlier events.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import sys
+import weakref
+from functools import cache
+from importlib import import_module
+from typing import Any
+
+from redbroker.app.outbox.sqlalchemy_internals import list_binds
+
+log = logging.getLogger(__name__)
+
+NOT_COMMITTED = (
+    "An event for %r is lost, because its session ended without a commit after outbox.add. Fix: call outbox.add before"
+    " session.commit(), or inside `with Session.begin():`. To discard events on purpose, call session.rollback()."
+)
+
+_watches: weakref.WeakKeyDictionary[Any, Watch] = weakref.WeakKeyDictionary()
+"""By session, the watch of its events that wait for a commit or a rollback."""
+
+
+class Watch:
+    """Watches the events of one transaction. Its references are weak, so that a forgotten session is still freed."""
+
+    def __init__(self, session: Any, connection: Any, topic: str, *, began_transaction: bool) -> None:
+        self._topic = topic
+        self._connection = weakref.ref(connection)
+        task = asyncio.current_task() if connection.dialect.is_async else None
+        self._task = weakref.ref(task) if task else None
+        self._is_stopped = False
+        self._finalizer: Any = None
+        if began_transaction:
+            # After `with Session.begin():`, `add` begins a transaction that is never closed.
+            self._finalizer = weakref.finalize(session, log.warning, NOT_COMMITTED, topic)
+            self._finalizer.atexit = False
+        # Unlike the session's `before_commit`, this also follows an `add` from within the commit's flush.
+        import_module("sqlalchemy.event").listen(connection, "commit", lambda _: self.stop())
+
+    def stop(self) -> None:
+        """Log nothing from now on."""
+        self._is_stopped = True
+        if self._finalizer is not None:
+            self._finalizer.detach()
+
+    def check_end(self) -> None:
+        """Log the warning if the transaction, which has just ended, has lost its events by mistake."""
+        if self._is_stopped:
+            return
+        self.stop()
+        connection = self._connection()
+        if connection is not None and connection.closed and self._ends_without_exception():
+            log.warning(NOT_COMMITTED, self._topic)
+
+    def _ends_without_exception(self) -> bool:
+        if sys.exception() is not None:
+            return False
+        if self._task is None:
+            return True
+        # An async session closes in a greenlet, which does not see the exception of its caller.
+        task = self._task()
+        concurrency = import_module("sqlalchemy.util.concurrency")
+        if task is None or not concurrency.in_greenlet():
+            return False
+        if task is asyncio.current_task():
+            return concurrency.await_only(_get_exception()) is None
+        return _leaves_block_normally(task)  # `async with` closes the session in another task
+
+
+@cache
+def listen_to_sessions() -> None:
+    """Add the listeners, once for all sessions. `add` cannot do that, because it may run within such a listener."""
+    events = import_module("sqlalchemy.event")
+    session_class = import_module("sqlalchemy.orm").Session
+    events.listen(session_class, "before_commit", _stop_watch)
+    events.listen(session_class, "after_rollback", _stop_watch)  # `close` does not fire this event
+    events.listen(session_class, "after_transaction_end", _check_end)
+
+
+def get_session(db: Any) -> Any:
+    """Return the synchronous session to watch, or None for a connection or a scoped session.
+
+    A framework closes a scoped session after it has handled the exception, so a failure would look like a mistake.
+    """
+    if hasattr(db, "session_factory") or not hasattr(db, "in_transaction") or not hasattr(db, "get_bind"):
+        return None
+    return getattr(db, "sync_session", db)
+
+
+def watch_session(session: Any, connection: Any, topic: str, *, began_transaction: bool) -> None:
+    """Note that a session has stored an event."""
+    if not isinstance(session, import_module("sqlalchemy.orm").Session):
+        return  # the listeners never get a proxy, only the session behind it
+    if session in _watches:
+        return
+    if connection is session.bind or connection in list_binds(session):
+        return  # the owner of the connection decides, for example a test fixture
+    _watches[session] = Watch(session, connection, topic, began_transaction=began_transaction)
+
+
+def _stop_watch(session: Any) -> None:
+    if watch := _watches.pop(session, None):
+        watch.stop()
+
+
+def _check_end(session: Any, transaction: Any) -> None:
+    if transaction.parent is None and (watch := _watches.pop(session, None)):
+        watch.check_end()
+
+
+async def _get_exception() -> BaseException | None:
+    return sys.exception()
+
+
+def _leaves_block_normally(task: asyncio.Task[Any]) -> bool:
+    """Return whether a task waits at the end of an `async with` block that has raised nothing."""
+    is_leaving = False
+    coroutine: Any = task.get_coro()
+    while inspect.iscoroutine(coroutine):
+        if coroutine.cr_code.co_name == "__aexit__":
+            variables = inspect.getcoroutinelocals(coroutine)
+            if any(isinstance(value, BaseException) for value in variables.values()):
+                return False
+            is_leaving = True
+        coroutine = coroutine.cr_await
+    return is_leaving
