@@ -61,7 +61,7 @@ class Shop:
             "MAIL_URL": f"http://127.0.0.1:{self.mail_port}/mails",
         }
         assert re.findall(r"^export (\w+)=", PAGE, re.M) == list(variables)
-        self.environment = {**os.environ, **variables, "PYTHONPATH": str(ROOT)}
+        self.environment = {**os.environ, **variables, "PYTHONPATH": str(ROOT), "no_proxy": "127.0.0.1"}
 
     def build_command(self, line: str) -> list[str]:
         ports = {"8000": str(self.web_port), "127.0.0.1:8080": f"127.0.0.1:{self.probe_port}"}
@@ -71,7 +71,9 @@ class Shop:
     def run(self, line: str) -> str:
         """Run a command, which must succeed, and return its output."""
         command = self.build_command(line)
-        done = subprocess.run(command, cwd=self.folder, env=self.environment, capture_output=True, text=True)
+        done = subprocess.run(
+            command, cwd=self.folder, env=self.environment, capture_output=True, text=True, timeout=WAIT_S
+        )
         assert done.returncode == 0, done.stdout + done.stderr
         return done.stdout
 
@@ -165,8 +167,9 @@ class Shop:
 
 
 def request(method: str, port: int, path: str, body: Any = None) -> httpx.Response:
+    url = f"http://127.0.0.1:{port}{path}"
     # There is no TLS here, and to load the certificates for each request takes long.
-    return httpx.request(method, f"http://127.0.0.1:{port}{path}", json=body, timeout=WAIT_S, verify=False)
+    return httpx.request(method, url, json=body, timeout=WAIT_S, verify=False, trust_env=False)
 
 
 def is_ok(port: int, path: str) -> bool:
