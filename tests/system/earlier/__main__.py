@@ -17,7 +17,7 @@ import venv
 from pathlib import Path
 
 from tests.system.earlier.evidence import Evidence, check_code, check_package
-from tests.system.earlier.releases import DESELECTED, EDITS, RELEASES, TESTS
+from tests.system.earlier.releases import ADVICE_EDITS, COMMITS_WITH_OLD_ADVICE, DESELECTED, EDITS, RELEASES, TESTS
 from tests.system.faults.versions import find_commit, git
 
 ADDITIONS = Path(__file__).with_name("additions")
@@ -33,9 +33,12 @@ def unpack(commit: str, tree: Path) -> None:
     archive.check_returncode()
     tree.mkdir(parents=True)
     subprocess.run(["tar", "-x", "-C", str(tree)], input=archive.stdout, check=True)
+    edits = dict(EDITS)
+    if commit in COMMITS_WITH_OLD_ADVICE:
+        edits |= ADVICE_EDITS
     for path in tree.glob("tests/**/*.py"):
         source = path.read_text()
-        for old, new in EDITS.items():
+        for old, new in edits.items():
             source = source.replace(old, new)
         path.write_text(source)
     shutil.copytree(ADDITIONS, tree / "additions", ignore=shutil.ignore_patterns("__pycache__"))
@@ -56,7 +59,7 @@ def create_environment(folder: Path, tree: Path) -> Path:
     ]
     (own_packages / "earlier.pth").write_text("\n".join(lines))
     python = folder / "bin" / "python"
-    for name in ("redbroker", "pytest"):  # the commands that the manual calls
+    for name in ("redbroker", "pytest", "gunicorn"):  # the commands that the manual calls
         command = python.with_name(name)
         command.write_text(COMMAND.format(python=python, name=name))
         command.chmod(0o755)

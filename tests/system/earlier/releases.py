@@ -29,6 +29,8 @@ DESELECTED = (
     "tests/clients/test_streams_page.py::test_the_reference_is_complete",
     # This needs Apache Kafka. The case `worker` runs the same block.
     "tests/clients/test_apache_kafka_page.py::test_the_service_of_the_page_handles_an_order[kafka]",
+    # The case with short outages runs the same code.
+    "tests/examples/test_django_shop.py::test_each_order_gets_one_invoice_after_a_kill_and_outages[40]",
 )
 """The tests that do not run, although TESTS selects them."""
 
@@ -40,12 +42,16 @@ NOT_RUN = {
 RESTORE_ADVICE = r're.sub(r"dlq retry (\S+ \S+)", r"dlq resend \1 --only-failed-group", {})'
 """Code that words the advice in an output as 0.9.0 did. The old tests then run the old command."""
 
+COMMITS_WITH_OLD_ADVICE = (RELEASES["0.7.0"], RELEASES["0.8.0"], RELEASES["0.9.0"])
+ADVICE_EDITS = {
+    "output = run_command(line)": "output = " + RESTORE_ADVICE.format("run_command(line)"),
+    "all(expected in done.stdout": "all(expected in " + RESTORE_ADVICE.format("done.stdout"),
+}
+"""Further EDITS for only these commits. Since then, a trace advises a shorter command for the same repair."""
+
 EDITS = {
     # Tests listen only on loopback.
     'script.replace("redis://': 'script.replace("0.0.0.0", "127.0.0.1").replace("redis://',
-    # A trace advises a shorter command for the same repair.
-    "output = run_command(line)": "output = " + RESTORE_ADVICE.format("run_command(line)"),
-    "all(expected in done.stdout": "all(expected in " + RESTORE_ADVICE.format("done.stdout"),
     # Inner names that have changed.
     "redbroker.engine.cluster.": "redbroker.engine.metadata.",
     "redbroker.reports.applications": "redbroker.admin.reports.applications",

@@ -5,6 +5,7 @@ This file is copied into the files of a release, so `tests`, `examples` and the 
 
 from __future__ import annotations
 
+import ast
 import os
 import re
 import shutil
@@ -12,6 +13,7 @@ import subprocess
 import sys
 import textwrap
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
@@ -117,6 +119,42 @@ def test_a_program_with_streams_passes_its_own_assertions(block: str) -> None:
     run_python("-c", block)
 
 
+@for_each_block(r'\A@orders.subscribe\(group="notifications", formerly=', "docs/guides/groups.md")
+async def test_a_renamed_group_handles_an_order(block: str) -> None:
+    app = redbroker.RedBroker()
+    orders = app.topic("orders", value=dict)
+    await run(block, "groups.md", {"orders": orders, "__name__": "groups_page"})
+    async with app.test() as t:
+        await t.send(orders, {"id": 7})
+        assert not t.failures
+        assert app.health()["subscriptions"][0]["group"] == "notifications"
+
+
+@for_each_block(r"\A@tasks.function\(key=.*\nasync def index_document", "docs/guides/queues.md")
+async def test_a_job_gets_its_key_from_an_argument(block: str) -> None:
+    app = redbroker.RedBroker()
+    names: dict[str, Any] = {"tasks": app.queue("tasks"), "__name__": "queues_page"}
+    await run(block, "queues.md", names)
+    async with app.test() as t:
+        await names["index_document"].send(7)
+        await t.settle()
+        assert [record.key for record in await t.records("tasks")] == [b"document-7"]
+
+
+@for_each_block(r"\A@tasks.function\(expires=.*\ndef send_login_code", "docs/guides/queues.md")
+async def test_a_job_runs_before_it_expires(block: str) -> None:
+    # The app must start between the two statements. The release splits the text, so the whole block is not recorded.
+    declaration, send = map(ast.unparse, ast.parse(block).body)
+    app = redbroker.RedBroker()
+    names: dict[str, Any] = {"tasks": app.queue("tasks"), "datetime": datetime, "UTC": UTC, "__name__": "queues_page"}
+    await run(declaration, "queues.md", names)
+    async with app.test() as t:
+        await run(send, "queues.md", names)
+        await t.settle()
+        assert await t.jobs(names["send_login_code"]) == [{"user": 7}]
+        assert not app.health()["queues"][0].get("expired")
+
+
 @dataclass
 class Placed:
     customer: str
@@ -161,10 +199,49 @@ async def test_an_order_in_the_outbox_is_billed(block: str, tmp_path: Path) -> N
         await engine.dispose()
 
 
+SQLITE_SHOP = {
+    "config/settings.py": """
+        import os
+
+        DEBUG = True
+        INSTALLED_APPS = ["orders"]
+        DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": os.environ["SHOP_DB"]}}
+        DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+        EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+    """,
+    "config/broker.py": """
+        from redbroker import RedBroker
+
+        app = RedBroker()
+        mails = app.queue("mails")
+    """,
+    "orders/models.py": """
+        from django.db import models
+
+        class Order(models.Model):
+            email = models.EmailField()
+    """,
+    "orders/jobs.py": """
+        from config.broker import mails
+        from django.core.mail import send_mail
+        from orders.models import Order
+
+        @mails.function
+        def confirm(order_id: int) -> None:
+            send_mail("Order", "Thank you.", None, [Order.objects.get(pk=order_id).email])
+    """,
+}
+"""The project that the guide about the outbox assumes. Since 0.10.0, the example has PostgreSQL and other jobs."""
+
+
 @pytest.fixture
 def django_shop(tmp_path: Path) -> Path:
     """Copy the Django example, so that a test can add blocks to its files."""
-    return shutil.copytree(ROOT / "examples" / "django_shop", tmp_path / "django_shop")
+    folder = shutil.copytree(ROOT / "examples" / "django_shop", tmp_path / "django_shop")
+    if "SHOP_DB" not in (folder / "config" / "settings.py").read_text():
+        for name, source in SQLITE_SHOP.items():
+            (folder / name).write_text(textwrap.dedent(source))
+    return folder
 
 
 DJANGO_OUTBOX = """
