@@ -59,12 +59,13 @@ async def resolve_starts(cluster: OverRedis, application: Application, to: Posit
 async def list_trimmed_inputs(cluster: OverRedis, application: Application) -> list[str]:
     """Return the input topics of an application whose oldest records are deleted, for example by retention.
 
-    Compacted topics are left out, because they can begin later and still have the latest record of each key.
+    Topics that are only compacted are left out, because they can begin later and still have the latest record of each
+    key. With `compact,delete`, retention deletes the latest records, too.
     """
     topics = cluster.get_topics()
-    compacted_names = {name for name, topic in topics.items() if topic.compacted}
+    deleting_names = {name for name, topic in topics.items() if topic.deleting or not topic.compacted}
     starts = await resolve_starts(cluster, application, Position("start"))
-    return [name for name, offsets in starts.items() if max(offsets) > 0 and name not in compacted_names]
+    return [name for name, offsets in starts.items() if max(offsets) > 0 and name in deleting_names]
 
 
 def list_compacted_lookups(cluster: OverRedis, application: Application) -> list[str]:

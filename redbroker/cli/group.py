@@ -232,6 +232,7 @@ def rename(
     """Let a new name continue where a group has stopped. Stop its members first.
 
     The offsets are copied. Waiting retries are moved, and keep their attempts and due times.
+    The group's configs and ACLs are not copied, so set them for the new name.
     The old group stays until you delete it. If the command is interrupted, repeat it.
     """
     from redbroker.cli.group_rename import confirm_and_rename

@@ -49,6 +49,7 @@ def confirm_and_rename(
     outcome = f"group {new} has got {_describe(plan, moved_count)} of group {old}"
     print_result(output, escape_controls(outcome), _summarize(plan, moved_count))
     if not retries_only:
+        print_note("configs and ACLs are not copied: if the old group has any, set them for the new name")
         deletion = format_command("group delete", old, options=["--retry-topics"])
         print_note(escape_controls(f"start the service with the new name. To delete the old group, run `{deletion}`"))
 

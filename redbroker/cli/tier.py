@@ -202,9 +202,16 @@ def claim(storage: StorageOption = None, yes: YesOption = False) -> None:
     """Let this cluster write to its bucket, after another one with the same cluster id has done so.
 
     The other one then only reads the bucket. A copied or restored Redis writes nothing there without this command.
+
+    After you restore Redis from a backup, run `redbroker tier recover` instead. Otherwise you lose the records in the
+    bucket that are newer than the backup.
     """
     from redbroker.operations.recovery import claim as claim_bucket
 
-    if confirm("the cluster that owns the bucket now will stop copying its records", yes=yes, dry_run=False):
+    sentence = (
+        "the cluster that owns the bucket now will stop copying its records. If this Redis was restored from a backup,"
+        " you lose the newer records in the bucket; to keep them, run `redbroker tier recover` instead"
+    )
+    if confirm(sentence, yes=yes, dry_run=False):
         run(claim_bucket(load_redis_settings(storage)))
         print("This cluster owns the bucket. Its workers continue within a minute.")

@@ -60,6 +60,7 @@ def test_a_group_is_renamed_and_then_deleted_with_its_retry_topics(teams: Teams,
     offsets = [{"topic": topic, "partition": 0, "offset": 2}]
     assert run.json(f"group rename {old} {new} --yes") == {"from": old, "to": new, "offsets": offsets, "retries": 2}
     assert run.json(f"group rename {old} {new} --yes")["retries"] == 0
+    assert "configs and ACLs are not copied" in run(f"group rename {old} {new} --yes").err
     assert run.out(f"consume {choose_retry_topic(topic, new, 2)}") == "two\nthree\n"
     assert load_offsets(teams, new) == {topic: 2, choose_retry_topic(topic, new, 2): None}
     assert run.json(f"group describe {new}")["lag"] == 3

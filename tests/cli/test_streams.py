@@ -259,7 +259,9 @@ def test_a_reset_names_the_compacted_topics_that_streams_look_up(storage: Server
     assert "compacted" not in command("streams", "reset", "shop", "--to", "end", "--dry-run").err
 
 
-def test_a_reset_names_the_input_that_it_cannot_read_again(storage: Server) -> None:
+@pytest.mark.parametrize("policy", ["delete", "compact,delete"])
+def test_a_reset_names_the_input_that_it_cannot_read_again(storage: Server, policy: str) -> None:
+    assert command("topic", "create", "orders", "--partitions", "1", "--config", f"cleanup.policy={policy}").code == 0
     sum_orders(storage, [1, 10])
     assert "oldest records" not in command("streams", "reset", "shop", "--dry-run").err
 

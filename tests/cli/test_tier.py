@@ -120,5 +120,6 @@ def test_a_lost_redis_is_restored_after_a_question(storage: Server, tmp_path: Pa
     assert restored.lines[0].split() == ["topic", "partitions", "records", "lost", "kept"]
     assert restored.lines[2].split()[0] == "orders"
     assert "2 topics, 0 groups" in restored.out
+    assert "you lose the newer records" in command("tier", "claim").err
     assert "owns the bucket" in command("tier", "claim", "--yes").out
     assert [note.rpartition(" ")[0] for note in noted(storage)] == ["restore from the bucket", "claim the bucket"]

@@ -80,7 +80,7 @@ class Context(SendingContext):
     record     the record; key and value have the topic's types
     attempt    1 the first time
     origin     where the record was first sent: `topic`, `partition`, `offset`, `timestamp_ms`. In a retry this differs
-               from `record`
+               from `record`. Its field `attempts` counts the attempts that have failed
     group      the subscription's group
 
         async def bill(order: Order, ctx: Context) -> None:

@@ -111,6 +111,12 @@ def reword_without_config_set(finding: Finding, *, managed: bool, replicated: bo
             consequence = "records are lost if all copies fail at once, or if a master restarts without a failover"
             return replace(finding, level="note", loses=consequence, fix=fix)
         return replace(finding, fix=fix)
+    if finding.sentence == "appendonly is no":
+        fix = (
+            "let an administrator run CONFIG SET appendonly yes and CONFIG REWRITE, or turn on persistence in the"
+            " provider's console. If you only edit redis.conf and restart, Redis starts empty"
+        )
+        return replace(finding, fix=fix)
     if "CONFIG SET" not in finding.fix:
         return finding
     fix = finding.fix.replace("CONFIG SET", "set")

@@ -14,6 +14,7 @@ from redbroker.engine.redis.checks import (
     check_topics,
     check_version,
     reject_risks,
+    reword_without_config_set,
 )
 from redbroker.engine.storage import StorageError
 from redbroker.settings.config import Settings
@@ -168,3 +169,10 @@ def test_strict_rejects_risks_but_not_notes():
     reject_risks(findings(config={"appendfsync": "everysec"}))
     with pytest.raises(StorageError, match=r"strict is set, and records are at risk \(1 more\): a:1: maxmemory-policy"):
         reject_risks(findings(config={"appendonly": "no", "maxmemory-policy": "allkeys-lru"}))
+
+
+def test_a_user_without_config_set_is_not_told_to_turn_on_appendonly_by_a_restart() -> None:
+    finding = Finding("risk", "a:1", "appendonly is no", "a restart loses records", "CONFIG SET appendonly yes")
+    fix = reword_without_config_set(finding, managed=False, replicated=False).fix
+    assert "administrator run CONFIG SET appendonly yes and CONFIG REWRITE" in fix
+    assert "Redis starts empty" in fix
