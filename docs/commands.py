@@ -70,20 +70,29 @@ def section(path: str, command: Any, common_rows: list[list[str]]) -> Iterator[s
             yield from section(f"{path} {name}", each, common_rows)
 
 
+def describe_default(parameter: Any) -> str:
+    """Return the table cell with the default of an argument or option."""
+    if parameter.required:
+        return "required"
+    default = str(getattr(parameter.default, "value", parameter.default))
+    if default in ("None", "False", "[]", ""):
+        return ""
+    return f"`{default}`"
+
+
 def describe_parameters(command: Any) -> dict[str, list[str]]:
     """Return the table row of each argument and option, by its name."""
     types = get_type_hints(inspect.unwrap(command.callback))
     rows = {}
-    for each in command.params:
-        if not getattr(each, "hidden", False):
-            default = str(getattr(each.default, "value", each.default))
-            default = "required" if each.required else "" if default in ("None", "False", "[]", "") else f"`{default}`"
-            kinds = leaves(types.get(each.name, str))
-            choices = [one.value for kind in kinds if issubclass(kind, Enum) for one in kind]
-            text = prose(each.help or "")
-            if not set(choices) <= set(re.findall(r"[\w-]+", text)):
-                text += f" Values: {', '.join(f'`{choice}`' for choice in choices)}."
-            rows[each.opts[0]] = [f"`{spelling(each)}`", default, text]
+    for parameter in command.params:
+        if getattr(parameter, "hidden", False):
+            continue
+        kinds = leaves(types.get(parameter.name, str))
+        choices = [member.value for kind in kinds if issubclass(kind, Enum) for member in kind]
+        text = prose(parameter.help or "")
+        if not set(choices) <= set(re.findall(r"[\w-]+", text)):
+            text += f" Values: {', '.join(f'`{choice}`' for choice in choices)}."
+        rows[parameter.opts[0]] = [f"`{spelling(parameter)}`", describe_default(parameter), text]
     return rows
 
 

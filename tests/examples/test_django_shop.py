@@ -112,6 +112,7 @@ class Shop:
         self.ports = {6379: self.redis.port, 8000: free_port(), 8080: free_port()}
         self.add_setting('EMAIL_BACKEND = "django.core.mail.backends.smtp.EmailBackend"')
         self.add_setting(f"EMAIL_HOST, EMAIL_PORT = {self.mail.server_address}")
+        self.add_setting(f"EMAIL_TIMEOUT = {WAIT_S}")  # a job must not give up while `hold_job` holds it
         with connect(self.postgres.port) as db:
             db.execute("CREATE DATABASE shop")
 
@@ -207,6 +208,7 @@ def test_the_page_shows_the_files_of_the_project() -> None:
         assert (PROJECT / name).read_text().endswith(f'"""\n\n{code}'), name
 
 
+@pytest.mark.timeout(300)
 def test_its_own_tests_pass_without_redis(shop: Shop) -> None:
     shop.redis.kill()
     assert "Ran 2 tests" in shop.follow("python manage.py test")
@@ -312,6 +314,7 @@ def test_a_direct_send_gives_up_in_time_and_duplicates_write_one_invoice(shop: S
     assert shop.mail.recipients.count("ann@example.com") == 1
 
 
+@pytest.mark.timeout(300)
 def test_a_task_of_django_is_enqueued_without_redis(shop: Shop) -> None:
     for name in ("config/broker.py", "orders/jobs.py"):
         (shop.folder / name).unlink()

@@ -12,11 +12,7 @@ import yaml
 from deploy.kubernetes.single_files import package
 from tests.support.kubernetes import ROOT, needs_kustomize, one
 
-PAGES = [
-    page.read_text().replace("\\\n", "")
-    for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
-    if not page.name.startswith("upgrading-from")  # their commands are for the objects of earlier versions
-]
+PAGES = [page.read_text().replace("\\\n", "") for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]]
 SETUPS = ("workers", "workers-secure", "voters", "voters-secure")
 NEEDS_VOTERS = re.compile(r"\b(valkey|voter|cluster-init)\b")
 build_setup = functools.cache(package)

@@ -164,6 +164,7 @@ def test_an_outbox_is_not_sent_to_another_cluster(archive: Path, server: Server)
 
 
 @pytest.mark.long
+@pytest.mark.timeout(300)
 def test_the_fixture_of_the_next_release_can_be_written_and_opens(server: Server, tmp_path: Path) -> None:
     """After a release, it is too late to correct what its fixture lacks."""
     archive = tmp_path / "next.tar.xz"
