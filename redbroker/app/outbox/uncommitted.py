@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import os
 import sys
 import weakref
 from functools import cache
@@ -15,6 +16,7 @@ from importlib import import_module
 from typing import Any
 
 from redbroker.app.outbox.sqlalchemy_internals import list_binds
+from redbroker.base.background import get_running_loop_or_none
 
 log = logging.getLogger(__name__)
 
@@ -24,7 +26,7 @@ NOT_COMMITTED = (
 )
 
 _watches: weakref.WeakKeyDictionary[Any, Watch] = weakref.WeakKeyDictionary()
-"""By session, the watch of its events that wait for a commit or a rollback."""
+"""The watches, by the outermost transaction of their session. A session itself may not be hashable."""
 
 
 class Watch:
@@ -32,14 +34,15 @@ class Watch:
 
     def __init__(self, session: Any, connection: Any, topic: str, *, began_transaction: bool) -> None:
         self._topic = topic
+        self._process_id = os.getpid()
         self._connection = weakref.ref(connection)
-        task = asyncio.current_task() if connection.dialect.is_async else None
+        task = asyncio.current_task() if connection.dialect.is_async and get_running_loop_or_none() else None
         self._task = weakref.ref(task) if task else None
         self._is_stopped = False
         self._finalizer: Any = None
         if began_transaction:
             # After `with Session.begin():`, `add` begins a transaction that is never closed.
-            self._finalizer = weakref.finalize(session, log.warning, NOT_COMMITTED, topic)
+            self._finalizer = weakref.finalize(session, self._warn)
             self._finalizer.atexit = False
         # Unlike the session's `before_commit`, this also follows an `add` from within the commit's flush.
         import_module("sqlalchemy.event").listen(connection, "commit", lambda _: self.stop())
@@ -57,6 +60,10 @@ class Watch:
         self.stop()
         connection = self._connection()
         if connection is not None and connection.closed and self._ends_without_exception():
+            self._warn()
+
+    def _warn(self) -> None:
+        if os.getpid() == self._process_id:  # after a fork, the parent can still commit
             log.warning(NOT_COMMITTED, self._topic)
 
     def _ends_without_exception(self) -> bool:
@@ -78,40 +85,44 @@ class Watch:
 def listen_to_sessions() -> None:
     """Add the listeners, once for all sessions. `add` cannot do that, because it may run within such a listener."""
     events = import_module("sqlalchemy.event")
-    session_class = import_module("sqlalchemy.orm").Session
+    session_class = import_module("sqlalchemy.orm.session").Session
     events.listen(session_class, "before_commit", _stop_watch)
+    events.listen(session_class, "after_commit", _stop_watch)  # for an `add` within a two-phase commit
     events.listen(session_class, "after_rollback", _stop_watch)  # `close` does not fire this event
     events.listen(session_class, "after_transaction_end", _check_end)
 
 
 def get_session(db: Any) -> Any:
-    """Return the synchronous session to watch, or None for a connection or a scoped session.
+    """Return the synchronous session to watch, or None for a connection, a proxy, a mock or a scoped session.
 
     A framework closes a scoped session after it has handled the exception, so a failure would look like a mistake.
     """
     if hasattr(db, "session_factory") or not hasattr(db, "in_transaction") or not hasattr(db, "get_bind"):
         return None
-    return getattr(db, "sync_session", db)
+    session = getattr(db, "sync_session", db)
+    # Proxies and mocks can pass `isinstance`.
+    is_real = issubclass(type(session), import_module("sqlalchemy.orm.session").Session)
+    return session if is_real else None
 
 
 def watch_session(session: Any, connection: Any, topic: str, *, began_transaction: bool) -> None:
     """Note that a session has stored an event."""
-    if not isinstance(session, import_module("sqlalchemy.orm").Session):
-        return  # the listeners never get a proxy, only the session behind it
-    if session in _watches:
+    transaction = session.get_transaction()
+    if transaction is None or transaction in _watches:
         return
     if connection is session.bind or connection in list_binds(session):
         return  # the owner of the connection decides, for example a test fixture
-    _watches[session] = Watch(session, connection, topic, began_transaction=began_transaction)
+    _watches[transaction] = Watch(session, connection, topic, began_transaction=began_transaction)
 
 
 def _stop_watch(session: Any) -> None:
-    if watch := _watches.pop(session, None):
+    transaction = session.get_transaction()
+    if transaction is not None and (watch := _watches.pop(transaction, None)):
         watch.stop()
 
 
-def _check_end(session: Any, transaction: Any) -> None:
-    if transaction.parent is None and (watch := _watches.pop(session, None)):
+def _check_end(_session: Any, transaction: Any) -> None:
+    if watch := _watches.pop(transaction, None):
         watch.check_end()
 
 

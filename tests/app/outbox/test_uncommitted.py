@@ -3,8 +3,10 @@
 import asyncio
 import contextlib
 import gc
+import weakref
 from collections.abc import AsyncIterator, Iterator
 from typing import Annotated, Any
+from unittest import mock
 
 import httpx
 import pytest
@@ -147,4 +149,27 @@ async def test_a_scoped_session_logs_nothing(shop: Shop, engine: sa.Engine) -> N
     db = scoped_session(sessionmaker(engine))
     shop.add(db)
     db.remove()
+    assert not shop.collect_warnings()
+
+
+async def test_an_unhashable_session_commits(shop: Shop, engine: sa.Engine) -> None:
+    session_class = type("Unhashable", (Session,), {"__hash__": None})
+    with session_class(engine) as db, db.begin():
+        shop.add(db)
+    assert not shop.collect_warnings()
+
+
+async def test_a_proxy_of_a_session_commits(shop: Shop, engine: sa.Engine) -> None:
+    with Session(engine) as db:
+        db.execute(sa.text("SELECT 1"))
+        shop.add(weakref.proxy(db))
+        db.commit()
+    assert not shop.collect_warnings()
+
+
+async def test_a_session_of_the_parent_process_logs_nothing(shop: Shop, engine: sa.Engine) -> None:
+    db = Session(engine)
+    shop.add(db)
+    with mock.patch("os.getpid", return_value=0):
+        db.close()
     assert not shop.collect_warnings()
