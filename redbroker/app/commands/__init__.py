@@ -13,6 +13,7 @@ A command with subcommands is a package with such a module for each, and their n
 from __future__ import annotations
 
 import gc
+import os
 import signal
 import sys
 from importlib import import_module
@@ -92,3 +93,14 @@ def call(name: str, values: dict[str, Any]) -> NoReturn:
     except (UsageError, SettingsError) as error:
         report_error(str(error))
         sys.exit(2 if isinstance(error, UsageError) else 1)
+
+
+def print_output(text: str) -> None:
+    """Print a result of a command. If the reader has closed the pipe, as `head` does, discard all further output.
+
+    `call` does not catch BrokenPipeError, because one from the code of a service is a failure.
+    """
+    try:
+        print(text, flush=True)
+    except BrokenPipeError:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())

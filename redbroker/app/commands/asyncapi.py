@@ -7,7 +7,7 @@ import inspect
 import json
 import sys
 
-from redbroker.app.commands import TARGET
+from redbroker.app.commands import TARGET, print_output
 
 ARGUMENTS = (TARGET,)
 
@@ -24,4 +24,4 @@ def command(target: str) -> None:
     version = str(getattr(module, "__version__", "0"))
     document = Document(declared).as_json(title, version, inspect.getdoc(module))
     document = json.loads(json.dumps(document), parse_constant=lambda _: None)  # NaN and Infinity become null
-    print(json.dumps(document, indent=2))
+    print_output(json.dumps(document, indent=2))

@@ -24,6 +24,10 @@ NOTHING_TO_RUN = (
     " and start it with `redbroker run MODULE:APP`. With Django, set DJANGO_SETTINGS_MODULE, and import them in"
     " AppConfig.ready()."
 )
+NO_FUNCTIONS = (
+    "This process has no functions for these queues, so it does not run their jobs: %s. If it should, import the"
+    " modules that declare the functions; with Django, in AppConfig.ready()."
+)
 
 
 def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
@@ -46,6 +50,8 @@ def run(host: Host, http: str | None, queues: Collection[str] | None) -> None:
             if not declared.has_work:
                 level = logging.INFO if declared.hooks.process else logging.WARNING  # a hook may do the work itself
                 log.log(level, NOTHING_TO_RUN)
+            elif idle_queues := [name for name, queue in declared.queues.items() if not queue.workers]:
+                log.info(NO_FUNCTIONS, ", ".join(idle_queues))  # no warning: a process may only send to a queue
             if threading.current_thread() is threading.main_thread():
                 gc.collect()
                 # Exempt all existing objects from garbage collection. They are mostly imported code, which lives until

@@ -112,3 +112,9 @@ def test_wrong_settings_stop_only_an_app_that_has_no_other_work(project: Project
     assert "continues" not in project.run_until("No module named 'lost_module'", *RUN)
     project.write("config/broker.py", BROKER + "import shop.jobs")
     assert project.run_until("dead letter", *RUN).count("Django cannot be set up") == 1
+
+
+def test_a_service_with_other_work_names_its_queues_without_functions(project: Project) -> None:
+    project.write("config/broker.py", BROKER + 'app.queue("mails")')
+    output = project.run_until("does not run their jobs: mails.", *RUN)
+    assert "INFO    config.broker:app This process has no functions" in output

@@ -2,8 +2,11 @@
 
 import asyncio
 import io
+import os
+import subprocess
 import sys
 from collections.abc import Callable
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -141,3 +144,23 @@ def test_it_runs_without_typer(install: Install, events: list[str], capsys: pyte
     with pytest.raises(SystemExit) as exit_info:
         commands.main("outbox", ["discard", APP, events[2], "-y"])
     assert (exit_info.value.code, capsys.readouterr().out) == (0, f"discarded event {events[2]} for topic orders\n")
+
+
+def test_the_list_says_that_failed_events_are_retried(install: Install, events: list[str]) -> None:
+    install()
+    assert "3 waiting, 1 of them after an error (a running app retries these)" in command("outbox", "list", APP).out
+
+
+@pytest.mark.parametrize("words", ["asyncapi", "outbox list", "outbox retry --format json"])
+def test_a_closed_pipe_is_no_error(engine: sa.Engine, tmp_path: Path, words: str) -> None:
+    (tmp_path / "outbox_shop.py").write_text(
+        "import redbroker, sqlalchemy\napp = redbroker.RedBroker()\n"
+        f"app.outbox(sqlalchemy.create_engine('{engine.url}'))"
+    )
+    environment = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
+    reader, writer = os.pipe()
+    os.close(reader)
+    with open(writer, "wb") as pipe:
+        arguments = [sys.executable, "-m", "redbroker", *words.split(), APP]
+        done = subprocess.run(arguments, cwd=tmp_path, env=environment, stdout=pipe, stderr=subprocess.PIPE)
+    assert (done.returncode, done.stderr) == (0, b"")

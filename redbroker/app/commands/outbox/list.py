@@ -38,7 +38,7 @@ def command(target: str, limit: int | None, format: str | None) -> None:
         lines = [
             f"belongs to: {owner.cluster if owner else 'no cluster'}",
             f"relay in the last minute: {'yes' if has_relay else 'no'}",
-            f"events: {waiting_count:,} waiting, {failed_count:,} of them failed",
+            f"events: {waiting_count:,} waiting, {failed_count:,} of them after an error (a running app retries these)",
             *_format_rows(rows),
         ]
         if len(rows) < waiting_count:

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
 
-from redbroker.app.commands import Argument
+from redbroker.app.commands import Argument, print_output
 from redbroker.base.errors import UsageError
 from redbroker.base.logs import escape_controls, report_error
 
@@ -76,10 +76,10 @@ class Output:
     def print(self, lines: list[str], value: Any) -> None:
         """Print the lines with their control characters escaped, or the value as JSON."""
         if self._is_json:
-            print(json.dumps(value))  # only ASCII, so a key cannot send control characters to the terminal
+            print_output(json.dumps(value))  # only ASCII, so a key cannot send control characters to the terminal
             return
         for line in lines:
-            print(escape_controls(line))
+            print_output(escape_controls(line))
 
     def confirm(self, sentence: str, *, yes: bool, dry_run: bool) -> bool:
         """Return whether to do what `sentence` describes: never with `--dry-run`, always with `--yes`, else ask.
