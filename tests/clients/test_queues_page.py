@@ -216,3 +216,11 @@ async def test_the_first_share_consumer(cluster: Cluster, tmp_path: Path) -> Non
     await run_shell(commands, tmp_path, REDBROKER_STORAGE_URL=cluster.storage_url)
     async with running(tmp_path / "billing.py") as output:
         assert await asyncio.wait_for(output.readline(), 30) == b"b'order 7'\n"
+
+
+async def test_a_job_gets_its_key_from_an_argument() -> None:
+    names = await run_blocks(TASKS, KEYS)
+    async with names["app"].test() as t:
+        await names["index_document"].send(7)
+        await t.settle()
+        assert [record.key for record in await t.records("tasks")] == [b"document-7"]

@@ -288,6 +288,7 @@ def test_each_order_gets_one_invoice_after_a_kill_and_outages(shop: Shop, outage
     shop.mail.is_away = True
     assert shop.buy("mail") == 201
     wait_until(lambda: shop.mail.dropped_count > 3, WAIT_S)
+    wait_until(lambda: "An outage holds up" in shop.follow("redbroker queue describe"), WAIT_S)
     shop.mail.is_away = False
     assert shop.wait_for_invoices() == [1190] * (outage_s + 5)
     assert "WORKER TIMEOUT" not in shop.log.read_text()

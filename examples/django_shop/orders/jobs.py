@@ -24,6 +24,6 @@ def bill(order_id: int) -> None:
         send_mail(f"Order {order.pk}", f"Please pay {cents} cents.", None, [order.email])
 
 
-@billing.function(every="0 6 * * *", tz="Europe/Berlin")
+@billing.function(every="0 6 * * *", tz="Europe/Berlin", retry=Retry(outage_on=MAIL_OUTAGE))
 def report() -> None:
     send_mail("Report", f"Invoices so far: {Invoice.objects.count()}", None, ["office@example.com"])

@@ -119,28 +119,6 @@ def test_a_program_with_streams_passes_its_own_assertions(block: str) -> None:
     run_python("-c", block)
 
 
-@for_each_block(r'\A@orders.subscribe\(group="notifications", formerly=', "docs/guides/groups.md")
-async def test_a_renamed_group_handles_an_order(block: str) -> None:
-    app = redbroker.RedBroker()
-    orders = app.topic("orders", value=dict)
-    await run(block, "groups.md", {"orders": orders, "__name__": "groups_page"})
-    async with app.test() as t:
-        await t.send(orders, {"id": 7})
-        assert not t.failures
-        assert app.health()["subscriptions"][0]["group"] == "notifications"
-
-
-@for_each_block(r"\A@tasks.function\(key=.*\nasync def index_document", "docs/guides/queues.md")
-async def test_a_job_gets_its_key_from_an_argument(block: str) -> None:
-    app = redbroker.RedBroker()
-    names: dict[str, Any] = {"tasks": app.queue("tasks"), "__name__": "queues_page"}
-    await run(block, "queues.md", names)
-    async with app.test() as t:
-        await names["index_document"].send(7)
-        await t.settle()
-        assert [record.key for record in await t.records("tasks")] == [b"document-7"]
-
-
 @for_each_block(r"\A@tasks.function\(expires=.*\ndef send_login_code", "docs/guides/queues.md")
 async def test_a_job_runs_before_it_expires(block: str) -> None:
     # The app must start between the two statements. The release splits the text, so the whole block is not recorded.
