@@ -171,7 +171,7 @@ def test_strict_rejects_risks_but_not_notes():
         reject_risks(findings(config={"appendonly": "no", "maxmemory-policy": "allkeys-lru"}))
 
 
-def test_a_user_without_config_set_is_not_told_to_turn_on_appendonly_by_a_restart() -> None:
+def test_a_user_without_config_set_is_not_advised_to_turn_on_appendonly_by_a_restart() -> None:
     finding = Finding("risk", "a:1", "appendonly is no", "a restart loses records", "CONFIG SET appendonly yes")
     fix = reword_without_config_set(finding, managed=False, replicated=False).fix
     assert "administrator run CONFIG SET appendonly yes and CONFIG REWRITE" in fix
