@@ -17,8 +17,9 @@ from typing import Any
 
 from redbroker.app.outbox.sqlalchemy_internals import list_binds
 from redbroker.base.background import get_running_loop_or_none
+from redbroker.base.earlier_names import get_earlier_logger_name
 
-log = logging.getLogger(__name__)
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
 NOT_COMMITTED = (
     "An event for %r is lost, because its session ended without a commit after outbox.add. Fix: call outbox.add before"
