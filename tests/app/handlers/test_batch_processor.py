@@ -327,7 +327,7 @@ SERVICE = """
 import os, random, sys
 from redbroker import BatchContext, RedBroker, Retry
 
-app = RedBroker(sys.argv[1], session_timeout_ms=1_000, heartbeat_interval_ms=100)
+app = RedBroker(sys.argv[1], session_timeout_ms=3_000, heartbeat_interval_ms=100)
 poison = int(sys.argv[2])
 
 @app.topic("orders", value=int).subscribe(
