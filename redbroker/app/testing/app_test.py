@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
+import sys
 import traceback
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
@@ -64,9 +65,9 @@ CHECKS_MIN = 25
 POLL_S = 0.002
 PARK_MS = 30 * 86_400_000
 """The clock stops whenever a parked job is due. No test needs that: its app knows the limit, and wakes the job."""
-NOTED_FAILURES_MAX = 3
-NOTE_FRAMES_MAX = 3
-NOTE_CHARS_MAX = 2_000
+PRINTED_FAILURES_MAX = 3
+PRINTED_FRAMES_MAX = 3
+PRINTED_CHARS_MAX = 2_000
 ALL_BYTES = 1 << 30
 ALL_JOBS = 1 << 20
 JOBS_KEY = re.compile(rb"\{(.+):\d+\}:(log|delayed|schedule_times|set_times)$")
@@ -188,7 +189,7 @@ class AppTest:
     async def __aexit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._add_failure_notes(error)
+        self._print_failures(error)
         await self._stack.aclose()
 
     def __enter__(self) -> BlockingAppTest:
@@ -197,20 +198,21 @@ class AppTest:
         return blocking
 
     def __exit__(self, *exception_info: Any) -> None:
-        self._add_failure_notes(exception_info[1] if exception_info else None)
+        self._print_failures(exception_info[1] if exception_info else None)
         self._close_blocking_test()
 
-    def _add_failure_notes(self, error: BaseException | None) -> None:
-        """Add the last exceptions of handlers and jobs to the exception of the test, which they often explain."""
-        if error is None or any(error is host.instance.failure for host in self._hosts):
-            return  # what has stopped an app explains itself, and tests match its message
-        for record, failure in self.failures[-NOTED_FAILURES_MAX:]:
-            if failure is error:
-                continue
-            lines = traceback.format_exception(failure, limit=-NOTE_FRAMES_MAX, chain=False)
+    def _print_failures(self, error: BaseException | None) -> None:
+        """If the test has raised `error`, print the last exceptions of handlers and jobs, which often explain it.
+
+        They are not added to `error` as notes, because `pytest.raises(match=…)` would compare those, too.
+        """
+        if error is None:
+            return
+        for record, failure in self.failures[-PRINTED_FAILURES_MAX:]:
+            lines = traceback.format_exception(failure, limit=-PRINTED_FRAMES_MAX, chain=False)
             heading = f"A handler or job of {record.topic!r} has raised this (t.failures has {len(self.failures)}):"
-            with contextlib.suppress(AttributeError):  # a frozen dataclass takes no notes
-                error.add_note(f"{heading}\n{''.join(lines)[:NOTE_CHARS_MAX]}")
+            details = "".join(lines)[:PRINTED_CHARS_MAX]
+            sys.stderr.write(f"{heading}\n{details}\n")
 
     async def send(
         self,

@@ -508,20 +508,19 @@ async def test_advance_ends_no_session_between_two_heartbeats(
     assert caplog.messages == []
 
 
-async def test_a_failing_test_shows_the_last_exceptions_of_handlers() -> None:
-    with pytest.raises(AssertionError) as raised:
+async def test_a_failing_test_shows_the_last_exceptions_of_handlers(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(AssertionError):
         async with service().test() as t:
             for key in "abcd":
                 await t.send("orders", Order(7), key=key)
             assert await t.sent("invoices")
-    assert len(raised.value.__notes__) == 3
-    assert "t.failures has 4" in raised.value.__notes__[0]
+    assert capsys.readouterr().err.count("t.failures has 4") == 3
 
 
-def test_a_failing_synchronous_test_shows_where_a_handler_has_raised() -> None:
-    with pytest.raises(IndexError) as raised, service().test() as t:
+def test_a_failing_synchronous_test_shows_where_a_handler_has_raised(capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(IndexError, match=r"empty list$"), service().test() as t:
         t.send("orders", Order(7), key="a")
         t.sent("invoices").pop()
-    [note] = raised.value.__notes__
-    assert "in bill" in note
-    assert "ValueError: unlucky" in note
+    output = capsys.readouterr().err
+    assert "in bill" in output
+    assert output.count("ValueError: unlucky") == 1
