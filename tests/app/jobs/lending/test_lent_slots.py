@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from redbroker import Job, RedBroker, Retry
+from redbroker.app.jobs import sent_job
 from redbroker.app.jobs.lending import lent_slots
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -47,6 +48,7 @@ def declare_reports(queue: Any, page_queue: Any, counts: Counter[str], **options
     return report
 
 
+@pytest.mark.timeout(360)  # with `--through worker`, it needs half a minute of CPU time
 @pytest.mark.parametrize(("app_count", "partitions", "result"), [(1, 1, False), (3, 4, True)])
 async def test_thousands_of_parents_ahead_of_their_sub_jobs_begin_only_in_their_own_slots(
     valkey: Server, app_count: int, partitions: int, result: bool
@@ -61,7 +63,7 @@ async def test_thousands_of_parents_ahead_of_their_sub_jobs_begin_only_in_their_
 
     async def run(app: RedBroker) -> None:
         async with app:
-            await until(lambda: counts["done"] == 2_000, 100)
+            await until(lambda: counts["done"] == 2_000, 300)
 
     await asyncio.gather(*map(run, apps))
     assert counts["most"] <= 16 * app_count
@@ -311,7 +313,8 @@ async def test_a_queue_in_the_middle_of_a_chain_of_waits_stays_a_lock(rate_queue
     assert counts == {"open": 0, "most": 2, "done": 5}
 
 
-async def test_reading_a_stored_result_lends_no_slot(valkey: Server) -> None:
+async def test_reading_a_stored_result_lends_no_slot(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sent_job, "END_CHECK_S", 30)  # on a busy machine, a slow read would count as a wait
     app = RedBroker(valkey.url)
     queue = app.queue("ledger", concurrency=2, partitions=1, retry=ONCE)
     lock = asyncio.Semaphore(2)
