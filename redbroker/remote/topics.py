@@ -110,6 +110,7 @@ class RemoteTopics:
         self._watchers: set[Callable[[], None]] = set()
         self._changed = asyncio.Event()
         self._read_lock = asyncio.Lock()
+        self._auto_create_lock = asyncio.Lock()
         self._listed_s = -LIST_INTERVAL_S  # when the last read of all topics began
         self._refreshed_s = -LIST_INTERVAL_S  # when the last read of the topics in use began
 
@@ -432,15 +433,19 @@ class RemoteTopics:
 
         Returns None if it is missing, and this client or the cluster forbids its creation.
         """
-        try:
-            topic = await self.find(name)
-        except KafkaError as error:
-            if error.code is ErrorCode.TOPIC_AUTHORIZATION_FAILED:  # name the permission that a producer needs
-                raise self._brokers.make_permission_error(Permission.WRITE_TOPIC, name) from None
-            raise error from None
-        if topic is not None or self.forbids_creation:
+        if topic := self.get(name):
             return topic
-        topic = await self._look_up(name, create=True)
+        # A batch sends all its results at once. Only the first asks a broker, and the others find the cached topic.
+        async with self._auto_create_lock:
+            try:
+                topic = await self.find(name)
+            except KafkaError as error:
+                if error.code is ErrorCode.TOPIC_AUTHORIZATION_FAILED:  # name the permission that a producer needs
+                    raise self._brokers.make_permission_error(Permission.WRITE_TOPIC, name) from None
+                raise error from None
+            if topic is not None or self.forbids_creation:
+                return topic
+            topic = await self._look_up(name, create=True)
         if topic is None and not self._brokers.are_workers:
             topic = await self._wait_for_topic(name)  # Apache Kafka creates the topic only after its response
         if topic is not None:

@@ -8,11 +8,12 @@ from typing import Any
 
 import pytest
 
-from redbroker import Connection, Consumer, Producer
+from redbroker import Connection, Consumer, Producer, RedBroker
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.errors import DeliveryError
 from redbroker.remote.brokers import Brokers
 from redbroker.remote.topics import FORGET_S, LIST_INTERVAL_S
+from tests.support.reading import reader, values
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 
@@ -133,3 +134,34 @@ async def test_a_consumer_knows_which_topics_are_older_than_its_subscription(
             await asyncio.sleep(10)
             records = await consumer.getmany(10, 1_000)
     assert [record.value for record in records] == [b"in a newer topic"]
+
+
+@pytest.mark.virtual_time
+async def test_the_results_of_a_batch_share_the_creation_of_their_topic(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """With requests for each result, the first batch would take longer than `drain_s` allows in a rebalance."""
+    redirect(monkeypatch, valkey, None)
+    request_count = 0
+    load_metadata = Brokers.load_metadata
+
+    async def count(brokers: Brokers, **fields: Any) -> Any:
+        nonlocal request_count
+        if fields["topics"] == [{"name": "results"}]:
+            request_count += 1
+        return await load_metadata(brokers, **fields)
+
+    monkeypatch.setattr(Brokers, "load_metadata", count)
+    app = RedBroker(valkey.url)
+    orders = app.topic("orders", value=int, partitions=1)
+
+    @orders.subscribe(group="g", batch=100, batch_wait="1m", to="results", exactly_once=True)
+    async def forward(numbers: list[int]) -> list[int]:
+        return numbers
+
+    async with app:
+        await asyncio.gather(*map(orders.send, range(100)))
+        await asyncio.sleep(5)
+        assert 0 < request_count <= 4
+        async with reader(app.connection, "results") as results:
+            assert list(map(int, await values(results, 100))) == list(range(100))
