@@ -447,6 +447,8 @@ async def test_a_handler_that_hangs_makes_the_app_unhealthy(valkey: Server) -> N
                 number += 1
                 await app.send("work", number, key="works")
             await until(lambda: len(seen) == number)
+            # A record leaves the executor one turn of the event loop after its handler has returned.
+            await until(lambda: instance_of(app).handlers[0].executor.in_flight == 1)
 
         await asyncio.wait_for(send_until_unhealthy(), 10)
         [health] = app.health()["subscriptions"]
