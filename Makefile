@@ -1,5 +1,5 @@
-# Each target needs no other setup. It creates the virtual environment .venv, and updates it when pyproject.toml or the C
-# code changes.
+# Each target needs no other setup. It creates the virtual environment .venv, and updates it when pyproject.toml,
+# constraints.txt or the C code changes.
 
 PYTHON ?=
 PY     := .venv/bin/python
@@ -8,10 +8,10 @@ export PYTHON
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test slow long search coverage lowest newest through thin servers earlier release check check-types check-rest bench faults simulate streams containers clients suites format docs site dashboards clean
+.PHONY: help demo test slow long search coverage lowest newest through thin servers earlier release check check-types check-rest bench faults simulate streams containers clients suites format docs site dashboards constraints clean
 
 help:            ## show this list
-	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-11s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: .venv/.demo   ## send real flights through real clients while a worker is killed; KEEP=1: leave it running
 	@$(PY) -m examples.demo $(if $(KEEP),--keep) $(ARGS)
@@ -64,7 +64,7 @@ SDK := $(addprefix tests/, \
 	app client django_tasks jobs streams schemas examples clients/test_sdk_*.py base/test_background.py base/test_timeouts.py \
 	base/test_python_internals.py test_pytest_plugin.py)
 
-newest: .venv/.newest ## run the tests of the SDK with the newest Python; NEWEST=PATH: if it is not on the PATH
+newest: .venv/.newest ## run the tests of the SDK with the newest Python and libraries; NEWEST=PATH: if it is not on the PATH
 	@.venv/newest/bin/python -m pytest $(PARALLEL) $(SAMPLING) $(or $(ARGS),$(SDK))
 
 through: .venv/.compiled ## run the tests of the SDK with kafka://, on a worker and on Apache Kafka; needs Java and Maven
@@ -133,10 +133,13 @@ site: .venv/.docs    ## only build the manual as a site with search; a broken li
 dashboards: .venv/.test ## generate grafana/ from its panels.py and alerts.py
 	@$(PY) -m grafana
 
+constraints: .venv/.demo ## renew constraints.txt, the tested version of each library
+	@sh .ci/constraints
+
 clean:           ## remove the environment and all build results
 	rm -rf .venv build dist redbroker/wire/*.so .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache
 
 # One file per extra, so that `make demo` does not install mypy.
-.venv/.demo .venv/.test .venv/.lowest .venv/.newest .venv/.check .venv/.bench .venv/.docs: .venv/.%: pyproject.toml hatch_build.py $(wildcard redbroker/wire/*.[ch]) .ci/venv
+.venv/.demo .venv/.test .venv/.lowest .venv/.newest .venv/.check .venv/.bench .venv/.docs: .venv/.%: pyproject.toml constraints.txt hatch_build.py $(wildcard redbroker/wire/*.[ch]) .ci/venv
 	@sh .ci/venv $*
 	@touch $@
