@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import gc
 import logging
+import random
 import signal
 import socket
 import sys
@@ -20,7 +21,7 @@ import hypothesis
 import pydantic
 import pytest
 
-from tests.support import declared_keys
+from tests.support import declared_keys, repetitions
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.process_group import no_orphan
 from tests.support.quorum import Quorum, a_quorum
@@ -33,7 +34,7 @@ from tests.support.virtual_time import VirtualLoop
 pytest_plugins = ["pytester"]
 
 TOGETHER = ("tests/console/", "tests/engine/tier/", "tests/app/outbox/")  # Chromium, the S3 server, and PostgreSQL
-APART = ("tests/simulation/", "tests/system/test_stream_results.py", "tests/clients/test_share_librdkafka.py")
+APART = ("tests/simulation/", "tests/system/test_stream_results.py", "tests/kafka_clients/test_share_librdkafka.py")
 """Each of their tests runs a long program, so they run side by side."""
 FIRST = ("tests/simulation/test_runs.py", *TOGETHER)  # each keeps one process busy for minutes
 SHORT = ("tests/broker/api/", "tests/machines/", "tests/security/", "tests/wire/")
@@ -164,6 +165,25 @@ def keys_are_declared() -> Iterator[None]:
 def default_log_level() -> None:
     """Commands set the level of their process. What a later test finds in its log must not depend on that."""
     logging.getLogger().setLevel(logging.WARNING)
+
+
+@pytest.fixture(autouse=True)
+def restored_sigterm_handler() -> Iterator[None]:
+    """Commands leave a handler behind. With it, the app of a later test would take its process for a web server."""
+    handler = signal.getsignal(signal.SIGTERM)
+    yield
+    signal.signal(signal.SIGTERM, handler)
+
+
+@pytest.fixture(autouse=True)
+def repeatable_jitter(request: pytest.FixtureRequest) -> Iterator[None]:
+    """On virtual time, random delays decide all races. Draw the same ones in each run, and others with `--seed`."""
+    if not request.node.get_closest_marker("virtual_time"):
+        yield
+        return
+    random.seed(repetitions.seed_offset)
+    yield
+    random.seed()
 
 
 @pytest.fixture

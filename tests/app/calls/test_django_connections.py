@@ -128,7 +128,7 @@ async def query(alias: str, wait_s: float):
 ONLY_JOBS = """
 async def check():
     try:
-        await until(lambda: app.health()["queues"])
+        await until(lambda: used)  # a job has begun, so the app accepts calls from this thread
         for sent in [await query.send("default", 0.2), await query.send("kept", 0)]:
             await sent.result()
             assert (await sent.status()).attempt == 1
@@ -137,6 +137,11 @@ async def check():
     finally:
         os.kill(os.getpid(), signal.SIGTERM)
 
+async def send_first_job():
+    async with app.sending():
+        await query.send("kept", 0)
+
+asyncio.run(send_first_job())
 checked = ThreadPoolExecutor().submit(asyncio.run, check())
 app.run(http="")
 checked.result()

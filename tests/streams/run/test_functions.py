@@ -77,14 +77,30 @@ async def test_only_the_record_fails_for_which_a_function_does_something_odd(app
         assert sorted(await t.sent("out")) == [b"1", b"3", b"4"]
 
 
-async def test_a_timer_that_never_ends_is_an_error(app: RedBroker) -> None:
-    lines = app.stream("in", partitions=1, on_failure="skip")
-    lines.process(
-        lambda value, ctx: ctx.set_timer(ctx.timestamp_ms), on_timer=lambda key, ctx: ctx.set_timer(ctx.timestamp_ms)
-    )
+@pytest.mark.parametrize(("step_ms", "is_endless"), [(-1, True), (0, True), (1, False)])
+async def test_a_timer_that_never_ends_is_an_error(app: RedBroker, step_ms: int, is_endless: bool) -> None:
+    fired_ms = []
+
+    def set_first_timer(value: str, ctx: KeyContext) -> None:
+        if value == "start":
+            ctx.set_timer(100)
+
+    def set_next_timer(key: str, ctx: KeyContext) -> None:
+        fired_ms.append(ctx.timestamp_ms)
+        if len(fired_ms) < 3:  # so that the test ends in any case
+            ctx.set_timer(ctx.timestamp_ms + step_ms)
+
+    app.stream("in", value=str, partitions=1, dlq="dead").process(set_first_timer, on_timer=set_next_timer)
     async with app.test() as t:
-        await t.send("in", 1, key="k")
-        await t.send("in", 1, key="k")
+        await send_together(t, "in", [("a", "start", 1), ("b", "later", 200)])
+        dead_letters = await t.records("dead")
+    if is_endless:
+        assert fired_ms == [100]
+        assert [dead_letter.key for dead_letter in dead_letters] == [b"a"]
+        assert f"has set the timer {100 + step_ms} again, which would never end" in str(dead_letters[0].headers)
+    else:
+        assert fired_ms == [100, 101, 102]
+        assert dead_letters == []
 
 
 async def test_timers_can_be_fractions_and_never(app: RedBroker) -> None:

@@ -79,19 +79,21 @@ class Stage:
     def fill_redis(self) -> None:
         """Send records with the SDK, until they are rejected."""
 
-        async def send_until_rejected() -> None:
+        async def send_until_rejected(record_bytes: int) -> None:
             app = RedBroker(self.redis.url, delivery_timeout_ms=1_000)
             uploads = app.topic("uploads", value=bytes, partitions=1)
             async with app:
                 for _ in range(UPLOADS_MAX):
                     try:
-                        await uploads.send(os.urandom(900_000))
+                        await uploads.send(os.urandom(record_bytes))
                     except KafkaError as error:
                         if "maxmemory" in str(error):
                             return
             raise AssertionError("Redis has rejected no record")
 
-        asyncio.run(send_until_rejected())
+        asyncio.run(send_until_rejected(record_bytes=900_000))
+        # Redis frees the large buffer of that sender, and then has room again.
+        asyncio.run(send_until_rejected(record_bytes=100_000))
 
     def read_headline(self) -> Headline:
         page = self._get("console", "/")

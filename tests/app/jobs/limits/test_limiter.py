@@ -98,8 +98,22 @@ async def test_a_rate_holds_for_all_processes_and_is_used_up(valkey: Server, sco
     times_s = journal.times_s
     assert min(later - earlier for earlier, later in zip(times_s, times_s[5:], strict=False)) > 1.98
     assert times_s[-1] - times_s[0] < 11
-    assert max(abs(number - position) for position, number in enumerate(journal.numbers)) <= 10
+    assert sorted(journal.numbers) == list(range(30))
+    # The processes race for permits, so a job can pass the five that the other process has locked, but no more.
+    assert max(number - position for position, number in enumerate(journal.numbers)) <= 5
     assert journal.attempts == {1}
+
+
+@pytest.mark.virtual_time
+@SCOPES
+async def test_in_one_process_jobs_wait_for_a_rate_in_their_order(valkey: Server, scope: str) -> None:
+    journal = Journal()
+    service = build_service(valkey.url, journal, scope, rate="5/2s")
+    async with service.app:
+        for number in range(30):
+            await service.limited.send(number)
+        await until(lambda: len(journal.numbers) == 30)
+    assert journal.numbers == list(range(30))
 
 
 @pytest.mark.virtual_time

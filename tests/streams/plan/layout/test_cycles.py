@@ -142,6 +142,7 @@ async def test_a_stream_sees_a_table_as_of_its_time(shape: str, seed: int, caplo
 async def test_a_stream_waits_for_changes_that_are_sent_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(foreign_key, "PART_BYTES", 1)
     monkeypatch.setattr(foreign_key, "PAGE", 1)
+    monkeypatch.setattr("redbroker.app.testing.app_test.SETTLE_S", 60.0)  # such small chunks need hundreds of commits
     events = [Event("a", key, 0, START_MS) for key in KEYS]
     for number in range(1, 30):
         events.append(Event("b", refer(0) or "", number, START_MS + number))
