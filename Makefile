@@ -61,8 +61,8 @@ lowest: .venv/.lowest ## run a part of the tests with the lowest version of each
 	@.venv/lowest/bin/python -m pytest $(PARALLEL_FEW) $(or $(ARGS),$(LOWEST))
 
 SDK := $(addprefix tests/, \
-	app client django_tasks jobs streams schemas examples clients/test_sdk_*.py base/test_background.py base/test_timeouts.py \
-	base/test_python_internals.py test_pytest_plugin.py)
+	app client django_tasks jobs streams schemas examples kafka_clients/test_sdk_*.py manual/test_sdk_page.py \
+	base/test_background.py base/test_timeouts.py base/test_python_internals.py test_pytest_plugin.py)
 
 newest: .venv/.newest ## run the tests of the SDK with the newest Python and libraries; NEWEST=PATH: if it is not on the PATH
 	@.venv/newest/bin/python -m pytest $(PARALLEL) $(SAMPLING) $(or $(ARGS),$(SDK))
@@ -114,7 +114,7 @@ clients: .venv/.test ## test every Kafka client: logins and transactions; needs 
 	@$(PY) -m pytest $(PARALLEL_FEW) -m matrix $(SAMPLING) $(ARGS)
 
 suites: .venv/.test  ## run the tests of other Kafka clients, whose trees are in FOLDER; ARGS=--help shows the options
-	@$(PY) -m tests.clients.suites "$(or $(FOLDER),$(error FOLDER is missing; fix: make suites FOLDER=PATH))" $(ARGS)
+	@$(PY) -m tests.kafka_clients.suites "$(or $(FOLDER),$(error FOLDER is missing; fix: make suites FOLDER=PATH))" $(ARGS)
 
 format: .venv/.check ## format the code as `make check` requires
 	@$(PY) -m ruff check --fix --quiet .

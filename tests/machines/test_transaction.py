@@ -36,7 +36,7 @@ from redbroker.machines.transaction import (
     Transaction,
     step,
 )
-from tests.clients.transactions.answers import DIFFERENT, KAFKA, RETRIED
+from tests.kafka_clients.transactions.answers import DIFFERENT, KAFKA, RETRIED
 from tests.support.later_version import LaterVersion
 
 NOW_MS = 1_800_000_000_000
@@ -87,7 +87,7 @@ class Id:
 
 
 def in_state(state: str, *, bumps: bool) -> tuple[Id, ProducerEpoch]:
-    """An id in a state of `tests/clients/transactions`, and the producer that the client has then."""
+    """An id in a state of `tests/kafka_clients/transactions`, and the producer that the client has then."""
     found = Id(bumps=bumps)
     for _ in range(3):
         found.init()

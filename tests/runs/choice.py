@@ -28,7 +28,7 @@ WAITING_WEIGHT = 1 / 8
 ALWAYS = (
     "tests/test_house.py",
     "tests/interface/test_interface.py",
-    "tests/clients/test_every_client_on_every_storage.py",
+    "tests/kafka_clients/test_every_client_on_every_storage.py",
 )
 REDIS_CLIENT = "redbroker/engine/redis/storage.py"
 """A test has a real server if one of its processes runs a function of this file."""

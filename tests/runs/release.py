@@ -18,9 +18,9 @@ COMBINATIONS = (
     "tests/system/test_mixed_versions.py",
     "tests/engine/redis/test_probes.py",
     "tests/app/outbox/test_relay.py",
-    "tests/clients",
+    "tests/kafka_clients",
     "tests/system/test_kubernetes.py",
-    "tests/system/test_start_page.py",
+    "tests/manual",
 )
 """Their long cases combine permissions, clients, servers or database drivers, or follow the manual."""
 

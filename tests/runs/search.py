@@ -26,9 +26,9 @@ from tests.system.faults.lossy import LOSSY_SETUPS
 
 LOGS = Path("build/search")
 RUN_MINUTES = 3
-LARGE_FOLDERS = ("tests", "tests/clients", "tests/simulation", "tests/system")
+LARGE_FOLDERS = ("tests", "tests/kafka_clients", "tests/simulation", "tests/system")
 """Each of their files is a part. Any other folder is one part, whose files run side by side."""
-LIBRDKAFKA_FILE = "tests/clients/test_share_librdkafka.py"
+LIBRDKAFKA_FILE = "tests/kafka_clients/test_share_librdkafka.py"
 """It needs a program that must be built by hand."""
 
 Entry = dict[str, Any]

@@ -11,7 +11,7 @@ from redbroker.schemas.avro_deep import DeepReader
 from redbroker.schemas.avro_types import parse, reduce_schema
 from redbroker.schemas.avro_writing import PreparerBuilder
 from redbroker.schemas.registry import WriterSchema
-from tests.clients.schemas.referee import RECORDED
+from tests.kafka_clients.schemas.referee import RECORDED
 from tests.support.schemas import record
 
 

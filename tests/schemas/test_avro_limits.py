@@ -14,7 +14,7 @@ from redbroker.schemas.avro_limits import _Scan
 from redbroker.schemas.avro_types import parse
 from redbroker.schemas.registry import WriterSchema
 from redbroker.wire.record_set import to_varint
-from tests.clients.schemas.referee import RECORDED
+from tests.kafka_clients.schemas.referee import RECORDED
 from tests.support.schemas import logical, orders_with, record
 
 

@@ -1,4 +1,4 @@
-"""All schemas that registries accept are read. The usual ones are compared with Java in `tests/clients/schemas`."""
+"""All schemas that registries accept are read. `tests/kafka_clients/schemas` compares the usual ones with Java."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from confluent_kafka.schema_registry.protobuf import ProtobufDeserializer, Proto
 from redbroker import DeserializationError, Protobuf, RedBroker, SerializationError
 from redbroker.base.differences import describe_difference
 from redbroker.schemas.registry import WriterSchema
-from tests.clients.schemas import protobuf_cases
+from tests.kafka_clients.schemas import protobuf_cases
 from tests.support.apps import instance_of
 from tests.support.schemas import (
     BY_TOPIC,

@@ -1,6 +1,7 @@
 """Schemas for tests, and a registry on 127.0.0.1 that can fail.
 
-It answers as Karapace does: see `tests/clients/schemas`. It also has GUIDs and contexts, as in Confluent's manual.
+It answers as Karapace does: see `tests/kafka_clients/schemas`.
+It also has GUIDs and contexts, as in Confluent's manual.
 """
 
 from __future__ import annotations

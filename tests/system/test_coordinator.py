@@ -13,8 +13,8 @@ from confluent_kafka.admin import AdminClient
 
 from examples.clients import QUIET
 from examples.processes import Process
-from tests.clients.conftest import Cluster
-from tests.clients.groups import PARTITIONS, SESSION_MS, Scene, a_scene
+from tests.kafka_clients.conftest import Cluster
+from tests.kafka_clients.groups import PARTITIONS, SESSION_MS, Scene, a_scene
 from tests.support.group_members import Member
 from tests.support.servers import Server
 from tests.support.worker_process import running_workers

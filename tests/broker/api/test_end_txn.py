@@ -1,4 +1,4 @@
-"""EndTxn: who waits for the markers. `tests/clients/transactions` has the other answers, as Kafka gives them."""
+"""EndTxn: who waits for the markers. `tests/kafka_clients/transactions` has the other answers, as Kafka gives them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""ListTransactions and DescribeTransactions: order and errors. `tests/clients/transactions` has the filters."""
+"""ListTransactions and DescribeTransactions: order and errors. `tests/kafka_clients/transactions` has the filters."""
 
 from __future__ import annotations
 

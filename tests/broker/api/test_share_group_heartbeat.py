@@ -116,7 +116,7 @@ async def test_only_share_groups_are_described(worker: DirectWorker) -> None:
     ],
 )
 async def test_invalid_fields_are_rejected_with_a_message(worker: DirectWorker, fields: dict[str, Any]) -> None:
-    """The other cases are in `tests/clients/share_groups`."""
+    """The other cases are in `tests/kafka_clients/share_groups`."""
     response = await beat(worker, "a", 0, "jobs", **fields)
     assert response.error_code == ErrorCode.INVALID_REQUEST
     assert response.error_message

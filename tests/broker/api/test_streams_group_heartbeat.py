@@ -1,4 +1,7 @@
-"""StreamsGroupHeartbeat at several workers, with permissions and at its limits. See also `clients/streams_groups`."""
+"""StreamsGroupHeartbeat at several workers, with permissions and at its limits.
+
+See also `tests/kafka_clients/streams_groups`.
+"""
 
 from __future__ import annotations
 

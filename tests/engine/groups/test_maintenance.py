@@ -12,9 +12,9 @@ from redbroker.engine.groups import maintenance
 from redbroker.engine.keys import GroupKeys
 from redbroker.machines.streams.heartbeat import StreamsHeartbeat
 from redbroker.machines.streams.topology import Topology
-from tests.clients.share_groups.scenes import ANSWERS, existing
-from tests.clients.test_share_members_like_kafka import DIFFERENT, KAFKA
-from tests.clients.transactions.stage import Stage
+from tests.kafka_clients.share_groups.scenes import ANSWERS, existing
+from tests.kafka_clients.test_share_members_like_kafka import DIFFERENT, KAFKA
+from tests.kafka_clients.transactions.stage import Stage
 from tests.support.engines import engine_on
 from tests.support.members import Member
 from tests.support.servers import Server

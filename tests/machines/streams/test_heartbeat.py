@@ -1,6 +1,6 @@
 """The state machine of streams groups: what depends on time, and invariants for any order of events.
 
-`tests/clients/streams_groups` compares the responses to single requests with those of Apache Kafka.
+`tests/kafka_clients/streams_groups` compares the responses to single requests with those of Apache Kafka.
 """
 
 from __future__ import annotations

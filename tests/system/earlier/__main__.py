@@ -33,6 +33,8 @@ def unpack(commit: str, tree: Path) -> None:
     archive.check_returncode()
     tree.mkdir(parents=True)
     subprocess.run(["tar", "-x", "-C", str(tree)], input=archive.stdout, check=True)
+    if not (tree / "tests/manual").exists():  # up to 0.10.0
+        (tree / "tests/clients").rename(tree / "tests/manual")
     edits = dict(EDITS)
     if commit in COMMITS_WITH_OLD_ADVICE:
         edits |= ADVICE_EDITS

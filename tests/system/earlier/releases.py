@@ -12,12 +12,12 @@ RELEASES = {
 
 TESTS = (
     "tests/examples/test_*.py",
-    "tests/clients/test_*_page.py",
-    "tests/clients/test_handler_pages.py::test_the_tests_of_the_guide_pass",
-    "tests/clients/test_handler_pages.py::test_the_clients_of_the_guide_run",
-    "tests/clients/test_handler_pages.py::test_services_with_shared_declarations_exchange_records",
-    "tests/clients/test_handler_pages.py::test_a_stream_has_the_types_of_a_shared_declaration",
-    "tests/clients/test_outbox_pages.py",
+    "tests/manual/test_*_page.py",
+    "tests/manual/test_handler_pages.py::test_the_tests_of_the_guide_pass",
+    "tests/manual/test_handler_pages.py::test_the_clients_of_the_guide_run",
+    "tests/manual/test_handler_pages.py::test_services_with_shared_declarations_exchange_records",
+    "tests/manual/test_handler_pages.py::test_a_stream_has_the_types_of_a_shared_declaration",
+    "tests/manual/test_outbox_pages.py",
     "tests/system/test_*_page.py",
     "tests/**/test_*port.py::test_the_commands_of_the_manual_work",
     "tests/**/test_asyncapi.py::test_the_example_of_the_guide",
@@ -26,10 +26,10 @@ TESTS = (
 
 DESELECTED = (
     # These would check that today's classes are documented completely, so each new method would fail them.
-    "tests/clients/test_sdk_page.py::test_the_example_of_a_class_uses_all_its_methods_and_runs",
-    "tests/clients/test_streams_page.py::test_the_reference_is_complete",
+    "tests/manual/test_sdk_page.py::test_the_example_of_a_class_uses_all_its_methods_and_runs",
+    "tests/manual/test_streams_page.py::test_the_reference_is_complete",
     # This needs Apache Kafka. The case `worker` runs the same block.
-    "tests/clients/test_apache_kafka_page.py::test_the_service_of_the_page_handles_an_order[kafka]",
+    "tests/manual/test_apache_kafka_page.py::test_the_service_of_the_page_handles_an_order[kafka]",
     # The case with short outages runs the same code.
     "tests/examples/test_django_shop.py::test_each_order_gets_one_invoice_after_a_kill_and_outages[40]",
 )
@@ -54,6 +54,7 @@ EDITS = {
     # Tests listen only on loopback.
     'script.replace("redis://': 'script.replace("0.0.0.0", "127.0.0.1").replace("redis://',
     # Inner names that have changed.
+    "tests.clients": "tests.manual",
     "redbroker.engine.cluster.": "redbroker.engine.metadata.",
     "redbroker.reports.applications": "redbroker.admin.reports.applications",
     "from redbroker.streams.shape_warnings": (

@@ -9,7 +9,7 @@ import pytest
 
 from redbroker import Job, JobError, RedBroker, Retry
 from tests.app.jobs.sets.test_job_set import Scanner
-from tests.clients.test_queues_page import read_blocks
+from tests.manual.test_queues_page import read_blocks
 from tests.support.servers import Server
 from tests.support.waiting import until
 

@@ -66,7 +66,7 @@ def valkey() -> Iterator[Server]:
 
 @pytest.fixture
 def cluster(valkey: Server) -> Iterator[SimpleNamespace]:
-    """Run a worker for the tests in `tests/clients`. They use only these two addresses."""
+    """Run a worker for the tests in `tests/manual`. They use only these two addresses."""
     with WorkerProcess(valkey.url) as worker:
         yield SimpleNamespace(storage_url=valkey.url, bootstrap=f"127.0.0.1:{worker.wait_ready()}")
 

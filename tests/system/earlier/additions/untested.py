@@ -26,7 +26,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 import redbroker
 from examples.load import Load
 from redbroker import blocking
-from tests.clients.test_sdk_page import run
+from tests.manual.test_sdk_page import run
 from tests.support.command import command
 from tests.support.programs import ROOT
 from tests.support.servers import Server, wait_until
