@@ -37,7 +37,7 @@ long: .venv/.compiled ## run the long tests; ARGS=tests/streams: only these; SEE
 search: .venv/.compiled ## run long tests and faults with new seeds for MINUTES=15; ARGS=--list: show what ran when
 	@$(PY) -m tests.runs.search --minutes $(or $(MINUTES),15) $(PARTS) $(ARGS)
 
-coverage: .venv/.test ## run the quick and the slow tests, and measure the time and the statements of each
+coverage: .venv/.test ## run the quick and the slow tests, and list the statements that none of them runs
 	@$(PY) -m tests.runs.coverage $(PARALLEL) $(ARGS)
 
 # Compiles the tests on two cores, and not in each process of pytest-xdist. An error shows again when they run.

@@ -21,6 +21,7 @@ import hypothesis
 import pydantic
 import pytest
 
+from tests.runs.guarantees import GUARANTEES
 from tests.support import declared_keys, repetitions
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.process_group import no_orphan
@@ -33,10 +34,10 @@ from tests.support.virtual_time import VirtualLoop
 
 pytest_plugins = ["pytester"]
 
-TOGETHER = ("tests/console/", "tests/engine/tier/", "tests/app/outbox/")  # Chromium, the S3 server, and PostgreSQL
+TOGETHER = ("tests/console/", "tests/engine/tier/")  # Chromium, and the S3 server
 APART = ("tests/simulation/", "tests/system/test_stream_results.py", "tests/kafka_clients/test_share_librdkafka.py")
 """Each of their tests runs a long program, so they run side by side."""
-FIRST = ("tests/simulation/test_runs.py", *TOGETHER)  # each keeps one process busy for minutes
+FIRST = ("tests/simulation/test_runs.py", "tests/app/outbox/", *TOGETHER)  # each keeps one process busy for minutes
 SHORT = ("tests/broker/api/", "tests/machines/", "tests/security/", "tests/wire/")
 
 hypothesis.settings.register_profile("steady", deadline=None)  # a busy machine makes no test fail
@@ -112,6 +113,14 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """Keep all cores busy: mix the folders, because some mostly wait and others compute, and end with short tests."""
     if config.option.forks:
         items.sort(key=lambda item: (not item.nodeid.startswith(FIRST), item.nodeid.startswith(SHORT), item.path.name))
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Reject markers that would weaken `make test` or CI."""
+    if item.get_closest_marker("slow") and item.nodeid.startswith(GUARANTEES):
+        raise pytest.UsageError(f"{item.nodeid} tests a guarantee, so it always runs; fix: remove its marker slow")
+    if item.get_closest_marker("flaky") and not item.get_closest_marker("long"):
+        raise pytest.UsageError(f"{item.nodeid}: CI has no second try; fix: also mark it long")
 
 
 def pytest_collectstart(collector: pytest.Collector) -> None:

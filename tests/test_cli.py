@@ -58,6 +58,7 @@ main()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "code", "needed"),
     [
@@ -123,6 +124,7 @@ def test_unreachable_storage_is_reported_in_one_line() -> None:
     assert "storage_url" in result.err
 
 
+@pytest.mark.slow
 def test_a_command_works_without_open_files() -> None:
     """Some schedulers close standard input and output. A connection would get their numbers."""
     words = [sys.executable, "-m", "redbroker", "topic", "list", "--storage", "redis://127.0.0.1:1"]

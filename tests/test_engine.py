@@ -27,6 +27,8 @@ from tests.support.servers import Server
 from tests.support.storages import on_masters
 from tests.support.waiting import at_best_within, until
 
+pytestmark = pytest.mark.slow
+
 
 async def test_the_cluster_id_is_created_once(valkey):
     settings = Settings(storage_url=valkey.unix_url)

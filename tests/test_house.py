@@ -18,6 +18,7 @@ from redbroker.base.errors import ErrorCode
 from redbroker.engine import keys
 from redbroker.engine.scripts import HEADER, LUA, list_libraries, read_contract
 from redbroker.settings.config import COMMANDS_ONLY, WORKERS_ONLY, Settings
+from tests.runs.guarantees import GUARANTEES
 
 ROOT = Path(__file__).parents[1]
 OURS = ("redbroker", "workers", "tests", "bench", "examples", "docs", "grafana")
@@ -313,6 +314,10 @@ def test_every_test_file_has_the_name_of_its_module() -> None:
         if not any(module.exists() for module in tested):
             wrong.append(str(inside))
     assert not wrong, f"no module has this name: {wrong}"
+
+
+def test_the_tests_of_the_guarantees_exist() -> None:
+    assert not [name for name in GUARANTEES if not (ROOT / name).exists()]
 
 
 def test_every_setting_is_used() -> None:

@@ -8,6 +8,9 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
+
 SUITE = """
 import pytest
 from redbroker.app.app import RedBroker
@@ -26,7 +29,6 @@ def anyio_backend():
 """
 
 
-@pytest.mark.system
 def test_tests_share_a_server_and_not_their_keys(tmp_path: Path) -> None:
     (tmp_path / "test_suite.py").write_text(SUITE)
     options = ["-q", "-p", "redbroker.pytest_plugin", "-c", "/dev/null", "--rootdir", str(tmp_path), str(tmp_path)]

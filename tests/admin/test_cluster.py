@@ -23,6 +23,9 @@ from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
+
 ORDERS, USERS, LINES, MAILS = (TopicPartition(name, 0) for name in ("orders", "users", "lines", "mails"))
 
 

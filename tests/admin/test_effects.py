@@ -29,6 +29,9 @@ from tests.support.repetitions import in_long
 from tests.support.servers import Server, wait_until
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
+
 FIRST = ["done 0", "done 1", "retry", "done 3", "cancelled"]
 """The jobs by offset. Then come those of `LATER`."""
 DONE = {"done 0", "done 1", "done 3"}

@@ -12,6 +12,8 @@ from tests.cli.test_group_rename import list_names, prepare
 from tests.operations.dead_letters.test_reruns import Service, running, succeed
 from tests.support.teams import Teams, running_teams
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def teams(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Teams]:

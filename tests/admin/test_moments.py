@@ -8,6 +8,9 @@ import pytest
 
 from redbroker.admin.moments import parse_time_ms
 
+pytestmark = pytest.mark.slow
+
+
 NOON = 1_769_860_800_000
 
 

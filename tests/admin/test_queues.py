@@ -21,6 +21,8 @@ from tests.support.servers import wait_until
 from tests.support.teams import Teams, running_teams
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 class Call(NamedTuple):
     """`words` follow `redbroker queue`. `effect` is added to the row of the queue."""

@@ -27,6 +27,9 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 
 

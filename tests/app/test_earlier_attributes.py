@@ -13,6 +13,9 @@ from redbroker import Context, RedBroker, Retry
 from redbroker.app.earlier_attributes import ATTRIBUTES
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 DEPRECATED = {"add", "engine", "failure", "only_sending", "runners", "running", "store", "streams", "working"}
 
 

@@ -117,6 +117,7 @@ def test_a_cause_is_truncated_and_may_contain_any_text() -> None:
     assert len(headers["redbroker-cause"] or b"") <= 1_000
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(["redbroker-attempt", "redbroker-due-ms", "redbroker-origin"]), st.binary())))
 def test_invalid_headers_are_ignored(headers: list[tuple[str, bytes]]) -> None:
     record = FIRST._replace(headers=headers)
@@ -135,6 +136,7 @@ def test_retry_topics_contain_the_name_of_the_group() -> None:
     assert choose_retry_topic("orders", "data/x:y", 2).startswith("orders.data-x-y.")
 
 
+@pytest.mark.slow
 @given(TOPICS | st.just("t" * 249), NAMES | st.just("g" * 300), st.integers(1, 20))
 def test_the_pattern_matches_all_retry_topics_of_a_group(topic: str, group: str, attempt: int) -> None:
     name = choose_retry_topic(topic, group, attempt)

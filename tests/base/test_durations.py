@@ -37,6 +37,9 @@ from tests.support.apps import host_of
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 SECONDS = 42
 SPANS = ("42s", "0.7m", "42000 ms", timedelta(seconds=SECONDS))
 WRONG = (math.nan, "42", "soon", "1M", "-1s", "9" * 18 + "w", b"42s")

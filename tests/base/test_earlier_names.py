@@ -66,6 +66,7 @@ def test_public_names_can_be_imported_from_where_they_were(module: str, name: st
     assert getattr(getattr(redbroker.client, module), name) is getattr(redbroker, name)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "name"),
     [

@@ -98,6 +98,7 @@ def check_escaped(caplog: pytest.LogCaptureFixture, text: str) -> None:
     assert [each for each in lines if not each.isprintable() or each.startswith("FORGED")] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["plain", "cause", "group"])
 async def test_the_sdk_escapes_texts_of_exceptions_and_headers(caplog: pytest.LogCaptureFixture, kind: str) -> None:
     caplog.set_level(logging.INFO)

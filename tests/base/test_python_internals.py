@@ -13,6 +13,8 @@ import pytest
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.base.python_internals import FutureMixin, forget_running_loop, lacks_executor, mark_as_async
 
+pytestmark = pytest.mark.slow
+
 
 class Imitation(FutureMixin):
     """Has only the public methods of a future."""

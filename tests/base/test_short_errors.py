@@ -9,6 +9,9 @@ from collections.abc import Iterator
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
+
 PROGRAM = """
 import asyncio, sys
 from redbroker import KafkaError, RedBroker, blocking

@@ -20,6 +20,8 @@ from redbroker.schemas.registry import LOGIN
 from redbroker.schemas.schema import load_json_text
 from redbroker.settings.config import Settings, SettingsError
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 def test_all_encodings_of_editors_give_the_same(encoding: str) -> None:

@@ -12,6 +12,9 @@ import pytest
 
 from redbroker.base.timeouts import timeout
 
+pytestmark = pytest.mark.slow
+
+
 DEBIAN = "/usr/bin/python3"
 
 

@@ -6,10 +6,13 @@ import os
 import socket
 import time
 
+import pytest
 import redis
 
 from bench.delay import HELD_BYTES_MAX
 from bench.distance import far_valkey, port_of
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_delays_of_requests_overlap_and_the_end_of_a_connection_follows_its_bytes() -> None:

@@ -28,6 +28,7 @@ def test_every_api_has_a_handler_versions_and_a_description() -> None:
         assert api.doc.startswith(f"{api.name}:"), f"the first line of its module must describe {api.name}"
 
 
+@pytest.mark.slow
 def test_every_api_can_encode_an_error_in_every_version() -> None:
     for api in APIS.values():
         assert api.error_response is not None, api.name
@@ -40,6 +41,7 @@ def test_every_api_can_encode_an_error_in_every_version() -> None:
             assert body, api.name
 
 
+@pytest.mark.slow
 async def test_the_metrics_count_a_request_under_its_first_error(worker: DirectWorker) -> None:
     for api in APIS.values():
         values = VALUES | {"topic": "invalid name", "group": f"unknown-{api.key}", "id": uuid.uuid4(), "api_keys": []}

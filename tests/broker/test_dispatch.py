@@ -27,6 +27,8 @@ from tests.support.raw import (
     staged_apis,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def server(stage: Stage) -> Iterator[Server]:

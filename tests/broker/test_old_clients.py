@@ -35,6 +35,7 @@ def list_warnings(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [record.getMessage() for record in caplog.records if record.levelno >= logging.WARNING]
 
 
+@pytest.mark.slow
 async def test_every_advertised_version_is_answered(worker: DirectWorker) -> None:
     listed = await worker.send(api_versions.API, 3, client_software_name="redbroker", client_software_version="1")
     assert len(listed.api_keys) == len(APIS)

@@ -29,6 +29,8 @@ from tests.support.raw import (
 from tests.support.servers import free_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def anyio_backend(either_loop: Any) -> Any:

@@ -11,7 +11,7 @@ from redbroker.broker.authorizer import CLUSTER_NAME, ResourceType
 from redbroker.security.permissions import Permission
 from tests.support.command import Result, as_json, command, failure
 
-pytestmark = pytest.mark.usefixtures("storage")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("storage")]
 
 
 def add(*words: str) -> set[str]:

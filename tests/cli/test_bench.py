@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.command import command
 from tests.support.servers import Server
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_bench_measures_and_deletes_its_topic(valkey: Server) -> None:

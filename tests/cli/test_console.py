@@ -12,6 +12,8 @@ from tests.support.command import REDBROKER, failure
 from tests.support.console import QUICK
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("flags", "may_create"), [((), False), (("--write",), True)])
 def test_the_pages_open_until_ctrl_c(valkey: Server, flags: tuple[str, ...], may_create: bool) -> None:

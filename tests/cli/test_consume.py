@@ -28,6 +28,9 @@ from tests.support.command import REDBROKER, command, failure, own_process
 from tests.support.servers import Server
 from tests.support.tiered import copied_topic, tiered_engine
 
+pytestmark = pytest.mark.slow
+
+
 RECORD = Record(7, 1_700_000_000_000, b"k", b"v", [("a", b"1"), ("b", None)])
 
 

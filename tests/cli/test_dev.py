@@ -15,7 +15,7 @@ import pytest
 from examples.processes import Process
 from tests.support.command import Result, command
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 
 def is_running(pid: int) -> bool:

@@ -22,6 +22,8 @@ from tests.support.log_transactions import LogWriter
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def storage(storage: Server) -> Server:

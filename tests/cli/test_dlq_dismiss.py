@@ -15,6 +15,9 @@ from tests.support.notes import noted
 from tests.support.repetitions import seeds
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 # ruff: noqa: F811  (the fixtures are arguments)
 
 CAUSES = ("ValueError: no order 17", "KeyError: '.*'", "TimeoutError")

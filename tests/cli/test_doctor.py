@@ -16,6 +16,8 @@ from tests.support.reading import FIRST, append, orders
 from tests.support.servers import Server, free_port, started, wait_until
 from tests.support.truncation import save_log, truncate_log
 
+pytestmark = pytest.mark.slow
+
 
 def test_exit_codes_for_a_risk_a_note_and_an_unreachable_server() -> None:
     server = Server("--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "100mb")

@@ -24,6 +24,8 @@ from redbroker.wire.records import Record, build_batch
 from tests.support.command import REDBROKER, as_json, command, failure
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def storage(storage: Server) -> Server:

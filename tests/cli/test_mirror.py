@@ -13,6 +13,8 @@ from tests.support.notes import noted
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 
 def test_it_follows_until_ctrl_c_and_finishes_later(valkey: Server, redis7: Server, tmp_path: Path) -> None:
     there = ("--storage", redis7.unix_url)

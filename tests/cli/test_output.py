@@ -64,6 +64,7 @@ def test_an_error_shows_the_name_it_is_about(valkey: Server) -> None:
     assert r"there is no topic no[/red]\x1b[31m;" in result.err
 
 
+@pytest.mark.slow
 def test_help_shows_every_text_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "400")
     for words, found in commands(typer.main.get_command(build_application([])), []):

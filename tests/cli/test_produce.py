@@ -16,7 +16,7 @@ from tests.support.command import REDBROKER, as_json, command, failure
 from tests.support.repetitions import in_long
 from tests.support.servers import wait_until
 
-pytestmark = pytest.mark.usefixtures("storage")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("storage")]
 
 
 @pytest.mark.parametrize("codec", ["zstd", *in_long(*(codec for codec in CODECS if codec != "zstd"))])
@@ -160,7 +160,6 @@ def test_produce_applies_the_topic_configs(tmp_path: Path) -> None:
     assert "so its records need a key" in failure(1, "produce", "state", "--file", str(file))
 
 
-@pytest.mark.system
 def test_ctrl_c_ends_the_wait_for_a_line() -> None:
     command("topic", "create", "typed")
     words = [*REDBROKER, "produce", "typed"]

@@ -9,6 +9,8 @@ import time
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
+
 from redbroker import RedBroker, Retry
 from tests.support.command import as_json, command
 from tests.support.notes import noted
@@ -73,6 +75,7 @@ def states() -> tuple[int, ...]:
     return tuple(found[name] for name in ("waiting", "delayed", "running", "retrying", "dead_letters"))
 
 
+@pytest.mark.slow
 def test_a_queue_is_shown_with_its_jobs(storage: Server) -> None:
     assert command("queue", "list").out.startswith("no queues yet: an app creates them at its start\nstorage: ")
     with running(mailer(storage), "fail", "ok", delay="1h"):

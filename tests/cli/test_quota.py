@@ -9,7 +9,7 @@ import pytest
 from tests.support.command import as_json, command
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.usefixtures("storage")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("storage")]
 
 quota = functools.partial(command, "quota")
 

@@ -24,7 +24,7 @@ from tests.support.clusters import a_cluster
 from tests.support.command import REDBROKER, own_process
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 
 @pytest.mark.usefixtures("new_python")

@@ -11,7 +11,7 @@ import pytest
 from tests.support.command import Result, as_json, command, failure
 from tests.support.servers import Server, started, wait_until
 
-pytestmark = pytest.mark.usefixtures("storage")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("storage")]
 
 topic = functools.partial(command, "topic")
 

@@ -19,7 +19,7 @@ from redbroker.security.scram import Mechanism, ScramCredential, password_matche
 from tests.support.command import REDBROKER, Result, as_json, command, failure
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.usefixtures("storage")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("storage")]
 
 PASSWORD = "canary-3f2a"
 

@@ -22,6 +22,9 @@ from tests.support.quorum import COPY_OPTIONS, Quorum, Voter, a_quorum
 from tests.support.servers import Server, free_port, redis_binary, wait_until
 from tests.support.tools import need
 
+pytestmark = pytest.mark.slow
+
+
 PASSWORD = "of-all-parts"
 
 

@@ -34,7 +34,7 @@ def test_flags_become_settings(monkeypatch: pytest.MonkeyPatch, line: str, expec
     assert {name: found.get(name) for name in expected} == expected
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_starting_worker_imports_only_what_it_needs(tmp_path: Path) -> None:
     words = [sys.executable, "-X", "importtime", "-m", "redbroker", "dev", "--port", "0", "--data-dir", tmp_path]
     with (tmp_path / "imports").open("w") as listed:

@@ -11,8 +11,6 @@ import time
 import urllib.request
 from pathlib import Path
 
-import pytest
-
 from examples.clients import Consuming, Producing, create_topic, leaders
 from examples.processes import Process
 from redbroker.base.children import STABLE_S
@@ -20,8 +18,6 @@ from redbroker.cli.worker_processes import Worker
 from redbroker.settings.config import Settings
 from tests.support.command import REDBROKER, own_process
 from tests.support.servers import free_port, wait_until
-
-pytestmark = pytest.mark.system
 
 RECORDS = 6_000
 

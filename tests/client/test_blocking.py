@@ -23,6 +23,9 @@ from redbroker.settings.config import SettingsError
 from tests.support.servers import Server, wait_until
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -219,7 +222,6 @@ def test_close_does_not_commit_the_records_that_another_thread_just_read(valkey:
         assert next(again).offset == 0
 
 
-@pytest.mark.system
 def test_an_interrupt_ends_a_loop_that_waits_for_records(valkey: Server) -> None:
     send_numbers(valkey, 1)
     script = f"""
@@ -242,7 +244,6 @@ except KeyboardInterrupt:
     assert (output, process.returncode) == ("interrupted\n", 0)
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("end", ["not closed", "interrupted", "forked"])
 def test_a_script_that_does_not_close_its_producer_still_delivers(valkey: Server, end: str) -> None:
     script = f"""

@@ -79,6 +79,7 @@ def test_the_error_for_a_wrong_value_names_setting_and_value() -> None:
     assert error_of(storage_timeout_ms=1).startswith("storage_timeout_ms = 1 is wrong: ")
 
 
+@pytest.mark.slow
 def test_importing_the_package_is_fast() -> None:
     script = """
 import sys

@@ -15,6 +15,8 @@ from redbroker.settings.config import SettingsError
 from tests.support.servers import Server
 from tests.support.storages import on_masters
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("client", [Producer, Consumer, Admin])
 async def test_a_client_closes_only_its_own_connection(client: Any, valkey: Server) -> None:

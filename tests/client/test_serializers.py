@@ -25,6 +25,8 @@ from redbroker.client.serializers import BYTES, JSON, STR, decode_record, make_s
 from redbroker.client.types import ConsumerRecord
 from tests.support.repetitions import quick_and_long
 
+pytestmark = pytest.mark.slow
+
 
 @dataclasses.dataclass
 class Order:

@@ -27,6 +27,8 @@ from tests.support.console import QUICK, Site, allow, as_alice, running_console
 from tests.support.failures import paused
 from tests.support.servers import Server, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 def test_a_foreign_network_cannot_name_a_console_that_only_this_machine_reaches(valkey: Server) -> None:
     """Its DNS server can answer 127.0.0.1 for each private name."""

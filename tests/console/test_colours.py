@@ -7,6 +7,7 @@ import json
 import re
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -14,6 +15,9 @@ from redbroker.console.colours import TOKENS_MAX, colour_content, colour_preview
 from redbroker.console.search.columns import Columns, find_fields, parse_value
 from redbroker.console.search.fields import FieldPath
 from redbroker.console.values import display_bytes
+
+pytestmark = pytest.mark.slow
+
 
 NAMES = st.sampled_from(["a", "b", "a.b", "0", "", " a", "$", ".a", "$.a", "a[0]", "header:a", '<"\\', "\U000e0001"])
 SHAPES = st.recursive(

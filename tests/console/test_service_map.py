@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from graphlib import TopologicalSorter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.admin.reports.services import LinkRow
 from redbroker.console.service_map import COLUMNS_MAX, Arrow, Picture, count_columns, draw_all, draw_service
 from tests.support.service_maps import build_company, build_report, build_shop, build_tangle, reads, writes
+
+pytestmark = pytest.mark.slow
+
 
 USES = st.sets(st.tuples(st.sampled_from("abcdef"), st.integers(0, 40), st.booleans()), min_size=1, max_size=80)
 """A service, the number of a topic, and whether it reads."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from redbroker import Connection, Producer
 from redbroker.console.summary import describe_retention
 from redbroker.engine.groups.offsets import Commit
@@ -12,6 +14,7 @@ from tests.support.console import Site, allow, as_alice
 from tests.support.servers import wait_until
 
 
+@pytest.mark.slow
 def test_a_user_sees_only_allowed_groups_and_configs(guarded: Site) -> None:
     async def fill(connection: Connection) -> None:
         await connection.engine.topics.create("orders", 2, {"retention.ms": "259200000"})

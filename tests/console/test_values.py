@@ -63,6 +63,7 @@ def test_a_preview_can_show_a_place_far_behind() -> None:
     assert display_bytes(data).preview_at(-1) == display_bytes(data).preview
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "data",
     [

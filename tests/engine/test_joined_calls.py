@@ -39,6 +39,7 @@ def begin(calls: JoinedCalls, key: bytes, job_id: str = "a", **options: Any) -> 
     return calls.run("begin_unique", (key,), (job_id, 7, ""), **options)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_memory", [False, True])
 @pytest.mark.parametrize("seed", range(5))
 async def test_drawn_calls_end_as_they_do_alone(storage: RedisStorage, in_memory: bool, seed: int) -> None:

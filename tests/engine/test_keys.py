@@ -18,6 +18,9 @@ from tests.support.members import Member
 from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 KINDS = sorted(name for name, each in vars(keys).items() if inspect.isclass(each) and name.endswith("Keys"))
 LETTERS = "abcdefghijklmnopqrstuvwxyz"
 

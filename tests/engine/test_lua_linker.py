@@ -10,6 +10,9 @@ from lupa import lua51
 from redbroker.engine.lua_linker import FUNCTION, link
 from redbroker.engine.scripts import LUA, joined_script, list_libraries, read_contract, script
 
+pytestmark = pytest.mark.slow
+
+
 LIBRARY = """\
 local calls = 0
 local function count() calls = calls + 1 return calls end

@@ -21,6 +21,8 @@ from tests.support.background import running
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def settings(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Settings:

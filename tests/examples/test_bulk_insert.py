@@ -11,6 +11,8 @@ import pytest
 from examples import bulk_insert
 from examples.bulk_insert import Order, app
 
+pytestmark = pytest.mark.slow
+
 
 async def test_valid_orders_are_inserted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = tmp_path / "later" / "orders.sqlite"

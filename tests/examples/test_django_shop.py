@@ -24,6 +24,9 @@ from tests.support.programs import ROOT
 from tests.support.servers import Server, free_port, wait_until
 from tests.support.tools import missing
 
+pytestmark = pytest.mark.slow
+
+
 PROJECT = ROOT / "examples" / "django_shop"
 PAGE = (ROOT / "docs" / "guides" / "django.md").read_text()
 WAIT_S = 120

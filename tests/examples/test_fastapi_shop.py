@@ -249,6 +249,7 @@ def crash_database(shop: Shop) -> None:
     shop.postgres.start()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_each_order_is_billed_once_despite_a_dead_letter_outages_and_a_kill(shop: Shop) -> None:
     set_up_project(shop)

@@ -21,6 +21,9 @@ from redbroker import RedBroker
 from tests.support.programs import ROOT
 from tests.support.servers import Server, wait_until
 
+pytestmark = pytest.mark.slow
+
+
 TASK = "shop.tasks.welcome"
 START = datetime.now(UTC).replace(microsecond=0)
 WORKER = """

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
 from examples.job_queue import Email, app, busy, emails, order, sent
+
+pytestmark = pytest.mark.slow
 
 
 async def test_emails_are_sent_now_later_and_each_morning() -> None:

@@ -5,9 +5,13 @@ from __future__ import annotations
 import urllib.request
 from pathlib import Path
 
+import pytest
+
 from redbroker.blocking import Producer
 from tests.support.kubernetes import Namespace, read, service_links
 from tests.support.servers import Server, wait_until
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_deployment_serves_probes_and_metrics(valkey: Server, tmp_path: Path) -> None:

@@ -5,8 +5,12 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.programs import ROOT
 from tests.support.servers import Server
+
+pytestmark = pytest.mark.slow
 
 
 def test_searches_that_never_end_are_killed(valkey: Server) -> None:

@@ -20,6 +20,9 @@ from tests.support.command import REDBROKER
 from tests.support.programs import ROOT
 from tests.support.servers import Server, wait_until
 
+pytestmark = pytest.mark.slow
+
+
 EFFECTS = (
     "Order 1041 is paid.",
     "Thank you for order 1041.",

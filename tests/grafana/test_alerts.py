@@ -17,6 +17,9 @@ from grafana.alerts import ALERTS
 from tests.support.servers import free_port, wait_until
 from tests.support.tools import need
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 CONFIGURATION = ROOT / "grafana" / "alertmanager.yml"
 STEP_S = 5

@@ -56,6 +56,7 @@ def find_mistakes_in_object(value: Any, model: Any, path: str) -> list[str]:
     return mistakes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", BOARDS)
 def test_grafana_knows_each_option(name: str) -> None:
     assert find_mistakes(BOARDS[name], Dashboard) == []

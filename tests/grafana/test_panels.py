@@ -25,6 +25,9 @@ from tests.support.servers import wait_until
 from tests.support.tiered import TIERED
 from tests.support.tools import need
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 QUERIES = {
     f"{board}: {panel.title} ({legend})": query
@@ -157,7 +160,6 @@ def prometheus(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Prometheus]
             stop_all(processes)
 
 
-@pytest.mark.system
 @pytest.mark.timeout(300)
 @pytest.mark.long
 def test_the_queries_in_a_healthy_cluster(prometheus: Prometheus) -> None:

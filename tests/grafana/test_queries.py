@@ -12,7 +12,7 @@ from grafana.panel_types import BAD, BAD_IF_ZERO, Number
 from grafana.panels import DASHBOARDS
 from grafana.prometheus import filled
 
-pytestmark = pytest.mark.needs("prometheus", "promtool")
+pytestmark = [pytest.mark.slow, pytest.mark.needs("prometheus", "promtool")]
 
 Series = dict[str, str]
 """The values of each series, in the notation of promtool: `7+2x3` is 7 9 11 13, and `_` is a missing one."""

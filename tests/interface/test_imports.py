@@ -4,7 +4,12 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from tests.support.programs import run_program
+
+pytestmark = pytest.mark.slow
+
 
 IMPORTS = """
 import redbroker, redbroker.blocking, redbroker.pytest_plugin

@@ -18,6 +18,9 @@ from redbroker.base.command_lines import format_command
 from redbroker.cli.application import COMMANDS, load_command
 from tests.support.proposed_commands import PLACEHOLDER, Proposal, find_in_module, find_in_template
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 PLAIN_EXPRESSION = re.compile(
     r"topic|queue|application|dlq|partition|offset|position|index|limit|declared|copy|voter|address|successor|^[A-Z_]+$"

@@ -12,7 +12,7 @@ from redbroker.engine.shares import activity
 from redbroker.jobs.activity import load_function_stats
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def service(url: str):

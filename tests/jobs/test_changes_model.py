@@ -56,6 +56,9 @@ from tests.support.repetitions import quick_and_long
 from tests.support.virtual_redis import VirtualRedis
 from tests.support.virtual_time import VirtualLoop, clocks_of_loops
 
+pytestmark = pytest.mark.slow
+
+
 QUEUE = "mails"
 URL = VirtualRedis.url
 KEEP_S = 3

@@ -24,6 +24,9 @@ from tests.support.clusters import Cluster, a_master
 from tests.support.rewriting_proxy import error, proxy_to
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 APPEND = script("append").sha
 EARLY = script("register_appended").sha
 LATE = script("change_job").sha

@@ -23,6 +23,7 @@ def count_expired(app: RedBroker) -> int:
     return int(app.health()["queues"][0]["expired"])
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("through_worker", [False, True])
 async def test_an_expired_job_is_dropped_and_counted(
@@ -72,6 +73,7 @@ async def test_an_expired_job_is_dropped_and_counted(
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limited", ["queue", "function"])
 async def test_expired_jobs_use_no_permit_of_a_rate(limited: str) -> None:
     app = RedBroker()
@@ -109,6 +111,7 @@ async def test_a_job_that_a_stop_has_interrupted_does_not_expire(valkey: Server)
     assert attempts == [1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("through_worker", [False, True])
 async def test_an_expired_job_gives_its_unique_key_to_a_new_one(

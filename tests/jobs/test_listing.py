@@ -19,7 +19,7 @@ from redbroker.jobs.listing import STATES, describe_call, list_jobs
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def all_jobs(engine: Engine, state: str, limit: int = 7) -> list[dict[str, Any]]:

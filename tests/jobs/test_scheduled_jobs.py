@@ -12,6 +12,7 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("declared_by", ["function", "every", "send"])
 async def test_each_job_is_sent_at_the_first_time_after_the_end_of_the_last(declared_by: str) -> None:
     draw = random.Random(declared_by)
@@ -65,6 +66,7 @@ async def test_an_operator_gets_no_second_job_while_one_runs(valkey: Server) -> 
     assert headers == [[]]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_a_job_that_has_expired_does_not_keep_its_schedule_busy(valkey: Server) -> None:
     app = RedBroker(valkey.url)

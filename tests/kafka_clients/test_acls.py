@@ -35,6 +35,9 @@ from tests.support.secure_servers import Login
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 T = TypeVar("T")
 
 ANY_ACL = AclBindingFilter(

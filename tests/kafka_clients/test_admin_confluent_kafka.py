@@ -25,6 +25,9 @@ from confluent_kafka.admin import (
 from tests.kafka_clients.conftest import Cluster
 from tests.support.servers import wait_until
 
+pytestmark = pytest.mark.slow
+
+
 WAIT_S = 20
 
 

@@ -13,6 +13,8 @@ from tests.kafka_clients.conftest import Cluster
 from tests.kafka_clients.test_kafka_python import producing
 from tests.support.servers import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def admin(cluster: Cluster) -> Iterator[KafkaAdminClient]:

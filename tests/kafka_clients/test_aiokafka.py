@@ -14,6 +14,8 @@ from aiokafka import AIOKafkaConsumer, AIOKafkaProducer, TopicPartition
 from tests.kafka_clients.conftest import Cluster
 from tests.support.waiting import at_best_within
 
+pytestmark = pytest.mark.slow
+
 
 def producing(cluster: Cluster, **config: Any) -> AIOKafkaProducer:
     return AIOKafkaProducer(bootstrap_servers=cluster.bootstrap, max_request_size=2_000_000, **config)

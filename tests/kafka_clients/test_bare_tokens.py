@@ -22,6 +22,8 @@ from tests.support.raw import framed
 from tests.support.tokens import AUDIENCE, NAME, Issuer
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def server(valkey: Any) -> AsyncIterator[Server]:

@@ -17,6 +17,9 @@ from tests.kafka_clients.conftest import Cluster
 from tests.support.repetitions import in_long
 from tests.support.waiting import at_best_within
 
+pytestmark = pytest.mark.slow
+
+
 PARTITIONS = 4
 TIME_MS = 1_700_000_000_123
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]

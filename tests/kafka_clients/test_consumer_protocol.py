@@ -12,6 +12,9 @@ from tests.support.clusters import Cluster as Nodes
 from tests.support.command import command
 from tests.support.repetitions import in_long
 
+pytestmark = pytest.mark.slow
+
+
 HEARTBEAT_S = 0.5
 SETTLE_S = 0.5
 BUSY_S = 1.0

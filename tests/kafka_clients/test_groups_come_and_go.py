@@ -10,6 +10,9 @@ from tests.support.kafkajs import node_modules
 from tests.support.repetitions import in_long
 from tests.support.tools import fetched
 
+pytestmark = pytest.mark.slow
+
+
 CLUSTER = "cluster of 3 + 3"
 
 

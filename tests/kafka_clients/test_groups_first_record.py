@@ -14,6 +14,9 @@ from kafka import KafkaConsumer
 
 from tests.kafka_clients.conftest import Cluster
 
+pytestmark = pytest.mark.slow
+
+
 TRIES = 3
 FIRST_RECORD_S = 1.0
 MORE_REQUESTS = 2

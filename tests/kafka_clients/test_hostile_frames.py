@@ -33,6 +33,9 @@ from tests.support.repetitions import in_long, quick_and_long
 from tests.support.waiting import until
 from tests.wire.samples import object_of
 
+pytestmark = pytest.mark.slow
+
+
 load_apis()
 FUZZ_S = float(os.environ.get("REDBROKER_FUZZ_SECONDS", "1"))
 HUGE = 2**31 - 1

@@ -13,6 +13,8 @@ from kafka import KafkaConsumer, KafkaProducer, TopicPartition
 from tests.kafka_clients.conftest import Cluster
 from tests.support.repetitions import in_long
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def producing(cluster: Cluster, **config: Any) -> Iterator[KafkaProducer]:

@@ -10,7 +10,7 @@ import pytest
 from tests.kafka_clients.conftest import Cluster
 from tests.support.tools import need
 
-pytestmark = pytest.mark.needs("kcat")
+pytestmark = [pytest.mark.slow, pytest.mark.needs("kcat")]
 
 
 def kcat(cluster: Cluster, *words: str, stdin: bytes = b"") -> bytes:

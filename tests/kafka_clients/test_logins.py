@@ -22,6 +22,8 @@ from tests.support.repetitions import in_long
 from tests.support.secure_clients import exchange, librdkafka, need_client
 from tests.support.secure_servers import Login
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def server(valkey: Any) -> AsyncIterator[Server]:

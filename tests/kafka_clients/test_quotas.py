@@ -16,6 +16,9 @@ from tests.support.command import command
 from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server, wait_until
 
+pytestmark = pytest.mark.slow
+
+
 RATE = 2_000_000
 VALUE = bytes(10_000)
 ATTEMPTS = 4

@@ -12,6 +12,9 @@ from confluent_kafka.admin import AdminClient, NewTopic
 from tests.kafka_clients.conftest import Cluster
 from tests.support.servers import wait_until
 
+pytestmark = pytest.mark.slow
+
+
 OLD = 20
 NEW = 100
 """The new log is longer, so that an old position exists in it."""

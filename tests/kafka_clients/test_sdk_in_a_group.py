@@ -9,7 +9,9 @@ from tests.kafka_clients.groups import a_scene, members_come_and_go
 from tests.support.repetitions import in_long
 from tests.system.test_coordinator import impatient_workers
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
+
 CLASSIC = "classic"
 CONSUMER = "consumer"
 

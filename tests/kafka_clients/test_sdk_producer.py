@@ -15,6 +15,9 @@ from tests.support.group_members import Member
 from tests.support.kafkajs import node_modules
 from tests.support.tools import fetched
 
+pytestmark = pytest.mark.slow
+
+
 RECORDS = 500
 
 

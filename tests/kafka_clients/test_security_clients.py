@@ -22,6 +22,8 @@ from tests.support.servers import Server
 from tests.support.tokens import Issuer
 from tests.support.worker import a_batch
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def workers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SecureServers]:

@@ -24,6 +24,8 @@ from tests.kafka_clients.conftest import Cluster
 from tests.support.command import command
 from tests.support.servers import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def group(cluster: Cluster, topic: str) -> str:

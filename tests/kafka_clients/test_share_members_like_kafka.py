@@ -22,6 +22,7 @@ KAFKA = read((FOLDER / "kafka-4.4.txt").read_text())
 DIFFERENT = read((FOLDER / "differences.txt").read_text())
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("kinds", quick_and_long(("unknown", "classic", "share"), KINDS))
 def test_a_worker_answers_as_kafka_does(kinds: tuple[str, ...]) -> None:

@@ -55,6 +55,7 @@ MAIN_SCENES = (
 """The beginnings of scenes that have each subject once."""
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("beginnings", quick_and_long(MAIN_SCENES, ("",)))
 def test_a_worker_answers_as_kafka_does(beginnings: tuple[str, ...]) -> None:

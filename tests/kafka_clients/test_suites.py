@@ -16,6 +16,9 @@ from tests.kafka_clients.suites.suite import Suite
 from tests.support.children import runs
 from tests.support.servers import wait_until
 
+pytestmark = pytest.mark.slow
+
+
 PROGRAM = """
 import os, socket, struct, subprocess, sys, time
 from pathlib import Path

@@ -15,6 +15,9 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
+
 WAIT_S = 20
 TIERED = {"remote.storage.enable": "true", "retention.ms": "-1", "local.retention.ms": "1"}
 ORDERS = TopicPartition("orders", 0)

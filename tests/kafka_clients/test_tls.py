@@ -22,7 +22,8 @@ from tests.support.secure_servers import Login
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 CHECK_S = 5.0  # how often a worker looks for a new certificate
 

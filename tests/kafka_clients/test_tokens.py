@@ -20,6 +20,9 @@ from tests.support.secure_servers import Login
 from tests.support.tokens import AUDIENCE, NAME, Issuer
 from tests.support.waiting import at_best_within
 
+pytestmark = pytest.mark.slow
+
+
 LOAD_S = 4.5
 
 

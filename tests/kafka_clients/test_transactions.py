@@ -22,6 +22,9 @@ from tests.support.servers import Server, free_port
 from tests.support.transactional_clients import CLIENTS, END, Failed, TransactionalClient
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
+
 PARTITIONS = 3
 FAST = ("confluent-kafka", "aiokafka", "kafka-python")
 FENCED = {
@@ -178,7 +181,6 @@ def test_transactions_follow_each_other_without_a_pause(topic: str, count: int) 
     }
 
 
-@pytest.mark.system
 def test_transactions_survive_the_death_of_workers(topic: str) -> None:
     """Of three workers, one is killed during the transactions, and another one while they are being committed."""
     clients = ("confluent-kafka", "aiokafka")

@@ -15,6 +15,9 @@ from tests.support.command import command
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "apache-kafka.md"
 
 

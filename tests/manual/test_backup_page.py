@@ -18,7 +18,7 @@ from tests.support.servers import Server, wait_until
 
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "backup.md"
 SNAPSHOT = "umask 077\nredis-cli -h HOST -p PORT --rdb backup.rdb"
-pytestmark = pytest.mark.needs("redis-cli")
+pytestmark = [pytest.mark.slow, pytest.mark.needs("redis-cli")]
 
 
 def shell(script: str, *servers: Server, **variables: object) -> None:

@@ -14,6 +14,9 @@ import pytest
 from tests.support.command import REDBROKER, command
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "command-line.md"
 ROWS = [{"faa": "ZRH", "name": "Zürich, Kloten; CH"}, {"faa": "JFK", "name": 'New\nYork "1"'}]
 RECORDS = [{"key": row["faa"], "value": row} for row in ROWS]

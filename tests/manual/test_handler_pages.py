@@ -17,6 +17,9 @@ from redbroker.app.commands.asyncapi import command as print_asyncapi
 from tests.manual.test_sdk_page import PAGE, examples_of
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 URL_IN_GUIDES = "redis://localhost:6379"
 
 MAILER = """

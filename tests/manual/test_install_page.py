@@ -13,6 +13,9 @@ import pytest
 from redbroker.wire.record_set import is_compiled
 from tests.support.programs import ROOT
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = (ROOT / "docs" / "guides" / "install.md").read_text()
 FULL = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 THIN = tomllib.loads((ROOT / "sdk" / "pyproject.toml").read_text())["project"]

@@ -14,6 +14,9 @@ import pytest
 from tests.support.command import command
 from tests.support.servers import Server, free_port
 
+pytestmark = pytest.mark.slow
+
+
 GUIDES = Path(__file__).parents[2] / "docs" / "guides"
 
 

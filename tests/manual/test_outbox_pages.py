@@ -14,6 +14,8 @@ from tests.support.postgres import INITDB, Postgres
 from tests.support.programs import ROOT
 from tests.support.tools import missing
 
+pytestmark = pytest.mark.slow
+
 
 def read_examples(page: str) -> list[str]:
     return re.findall(r"^```python\n(.*?)^```", (ROOT / "docs" / page).read_text(), re.M | re.S)

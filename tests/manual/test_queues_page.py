@@ -22,6 +22,9 @@ import pytest
 from tests.kafka_clients.conftest import Cluster
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 GUIDES = Path(__file__).parents[2] / "docs" / "guides"
 URL = "redis://localhost:6379"
 

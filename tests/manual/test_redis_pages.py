@@ -13,6 +13,9 @@ import pytest
 from tests.support.command import command
 from tests.support.servers import Server, redis_binary, valkey_binary, wait_until
 
+pytestmark = pytest.mark.slow
+
+
 GUIDES = Path(__file__).parents[2] / "docs" / "guides"
 ORDERS = [f"order {number}" for number in range(100)]
 

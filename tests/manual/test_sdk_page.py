@@ -22,6 +22,9 @@ from redbroker.app.testing.app_test import AppTest
 from tests.interface.sdk import INTERNAL
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs" / "guides" / "sdk.md"
 EXAMPLES = [

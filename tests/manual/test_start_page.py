@@ -17,6 +17,9 @@ import pytest
 
 from tests.support.servers import free_port, wait_until
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = (Path(__file__).parents[2] / "docs" / "start.md").read_text()
 FILES = {name: code for code, name in re.findall(r"^```python\n(# (\S+\.py)\n.*?)^```", PAGE, re.M | re.S)}
 """Each block as a reader copies it. The page's line numbers count the comment with the name."""

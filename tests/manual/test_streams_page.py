@@ -23,6 +23,9 @@ from tests.manual.test_sdk_page import run
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
+pytestmark = pytest.mark.slow
+
+
 DOCS = Path(__file__).parents[2] / "docs"
 EXAMPLES = sorted((DOCS.parent / "examples").glob("*.py"))
 STREAM_EXAMPLES = [path for path in EXAMPLES if re.search(r"\.(stream|table)\(", path.read_text())]

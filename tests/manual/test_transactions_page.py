@@ -13,6 +13,8 @@ from tests.manual.test_sdk_page import ROOT, run
 from tests.support.servers import Server
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 
 async def records_of(topic: str, url: str, count: int) -> list[bytes]:
     async with Consumer(topic, storage=url, auto_offset_reset="earliest") as consumer:

@@ -19,6 +19,9 @@ from tests.support.servers import Server
 from tests.support.teams import Teams
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 RESEND = "dlq resend billing.dlq 0:0 --only-failed-group --yes"
 RERUN = "group rerun billing orders:0:0 --yes"
 

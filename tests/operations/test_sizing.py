@@ -28,6 +28,9 @@ from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 HOUR_MS = 3_600_000
 loads = st.builds(Load, st.floats(1e3, 1e15), st.integers(1, 10_000), st.integers(1, 4))
 times = st.integers(60_000, 3_650 * DAY_MS)

@@ -58,6 +58,7 @@ def draw_sizes(seed: int, count: int) -> list[int]:
     return [*draws.choices([1, 400, 1_500, TOO_LARGE], weights=[8, 4, 2, 2], k=count - 2), TOO_LARGE, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", quick_and_long(range(4), long_seeds(0, 40)))
 async def test_each_record_is_stored_once_and_in_order_unless_it_is_rejected_alone(
     connection: Connection, seeds: range
@@ -142,6 +143,7 @@ async def get_committed_offset(connection: Connection) -> int:
     return (await connection.engine.offsets.fetch("billing", [first]))[first].offset
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exactly_once", [False, True])
 @pytest.mark.parametrize(
     "options",
@@ -225,6 +227,7 @@ def build_job_service(connection: Connection, fault: str, jobs_run: list[bytes],
     return app
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", REJECTED_JOBS)
 @pytest.mark.parametrize("options", [{}, {"batch": 4}, {"retry": Retry(attempts=2, backoff_s=0.1)}], ids=str)
 async def test_a_rejected_job_fails_only_its_own_record(

@@ -2,6 +2,8 @@
 
 from unittest import mock
 
+import pytest
+
 from redbroker import Connection, Consumer
 from redbroker.base.types import TopicPartition
 from redbroker.remote.fetches import RemoteFetches, split_batches
@@ -39,6 +41,7 @@ async def count_idle_fetches(valkey: Server, url: str) -> int:
             return fetch.call_count
 
 
+@pytest.mark.slow
 async def test_two_staggered_requests_to_a_real_worker_become_one(valkey: Server) -> None:
     with running_workers(valkey.url, count=1) as [worker]:
         assert await count_idle_fetches(valkey, f"kafka://{worker.address}") < 10

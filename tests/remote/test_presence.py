@@ -18,6 +18,8 @@ from tests.support.closing_proxy import ClosingProxy
 from tests.support.servers import Server, free_port
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 
 class FixedBrokers(Brokers):
     """Workers at these ports, in this order."""

@@ -24,7 +24,7 @@ from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 FIRST = TopicPartition("orders", 0)
 LOST = "NETWORK_EXCEPTION"  # the connection breaks

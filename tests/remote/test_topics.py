@@ -17,6 +17,9 @@ from tests.support.reading import reader, values
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 ALL_TOPICS = "*"
 
 

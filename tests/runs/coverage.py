@@ -12,10 +12,7 @@ from __future__ import annotations
 import ast
 import importlib.util
 import itertools
-import json
 import marshal
-import os
-import shutil
 import struct
 import subprocess
 import sys
@@ -23,16 +20,14 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tests.runs.measured_tests import FOLDER, HITS_VARIABLE, SHARED_HITS, read_measurements, read_other_blocks
-
 PACKAGES = ("redbroker", "workers")
-BLOCKS_PATH = FOLDER / "blocks.json"
-"""The file and the lines of each block."""
+HITS_PATH = Path("build/coverage.hits").absolute()
+"""One byte for each block, which all processes share."""
 DEFINITIONS = (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)
 BRANCHING = (ast.If, ast.For, ast.AsyncFor, ast.While, ast.Try, ast.TryStar, ast.With, ast.AsyncWith, ast.Match)
 
 MAP_HITS = f"""
-with open(__import__("os").environ.get({HITS_VARIABLE!r}, {str(SHARED_HITS)!r}), "r+b") as __hits__:
+with open({str(HITS_PATH)!r}, "r+b") as __hits__:
     __hits__ = __import__("mmap").mmap(__hits__.fileno(), 0)
 """
 IMPORT_HITS = "from redbroker import __hits__"
@@ -122,12 +117,10 @@ def get_compiled_path(path: Path) -> Path:
 
 def report(blocks: list[Block], root: Path) -> None:
     """Print the share of the statements that have run, and write the lines of the others into a file."""
-    hit_blocks = read_other_blocks()
-    for test in read_measurements():
-        hit_blocks.update(test.blocks)
+    hits = HITS_PATH.read_bytes()
     missed_lines = defaultdict(list)
     for number, block in enumerate(blocks):
-        if number not in hit_blocks:
+        if not hits[number]:
             missed_lines[block.path.relative_to(root)] += block.lines
     rows = [f"{path}: {' '.join(map(str, sorted(lines)))}\n" for path, lines in missed_lines.items()]
     (root / "build/coverage.txt").write_text("".join(rows))
@@ -141,20 +134,15 @@ def main(pytest_arguments: list[str]) -> int:
     """Measure the packages in the current folder, and return the exit code of pytest."""
     root = Path.cwd()
     paths = sorted(path for package in PACKAGES for path in (root / package).rglob("*.py"))
-    shutil.rmtree(FOLDER, ignore_errors=True)
-    FOLDER.mkdir(parents=True)
+    HITS_PATH.parent.mkdir(exist_ok=True)
     probes = Probes()
     try:
         for path in paths:
             probes.compile_module(path)
-        SHARED_HITS.write_bytes(bytes(len(probes.blocks)))
-        BLOCKS_PATH.write_text(
-            json.dumps([(str(block.path.relative_to(root)), block.lines) for block in probes.blocks])
-        )
+        HITS_PATH.write_bytes(bytes(len(probes.blocks)))
         # To rewrite assertions, pytest would compile the modules of RedBroker again, because it has a plugin.
-        command = [sys.executable, "-m", "pytest", "--assert=plain", "-ptests.runs.measured_tests", *pytest_arguments]
-        variables = os.environ | {HITS_VARIABLE: str(SHARED_HITS)}
-        tests = subprocess.run(command, env=variables, check=False)
+        command = [sys.executable, "-m", "pytest", "--assert=plain", *pytest_arguments]
+        tests = subprocess.run(command, check=False)
     finally:
         for path in paths:
             get_compiled_path(path).unlink(missing_ok=True)

@@ -87,7 +87,7 @@ def run_part(name: str, command: str, logs: Path) -> Result:
         outcome = "FAILED"
     result = Result(name, outcome, time.time() - start.time_s, command)
 
-    details = [line for line in lines if line.startswith("SECOND TRY")]
+    details = [line for line in lines if line.startswith("RERUN")]
     if outcome != "passed":
         details = [*select_failure_lines(lines), "", f"During this part, {load}. All its output is in {log_path}."]
         details.append(f"repeat it: {command}")

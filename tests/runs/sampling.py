@@ -9,7 +9,6 @@ from random import Random
 
 import pytest
 
-from tests.runs.slow_list import strip_case
 from tests.support import repetitions
 
 SEED_ARGUMENTS = ("seed", "seeds")
@@ -36,7 +35,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         return
     cases_by_test = defaultdict(list)
     for item in items:
-        cases_by_test[strip_case(item.nodeid)].append(item)
+        name_without_case = item.nodeid.partition("[")[0]
+        cases_by_test[name_without_case].append(item)
     sample = set()
     for name, cases in cases_by_test.items():
         sample.update(draw_sample(cases, Random(f"{config.option.sample} {name}")))

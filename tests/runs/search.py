@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Any
 
 from tests.runs.parts import FAULT_SETUPS, Result, describe_checkout, print_results, run_part
-from tests.runs.slow_list import get_file
 from tests.system.faults.lossy import LOSSY_SETUPS
 
 LOGS = Path("build/search")
@@ -58,7 +57,7 @@ def find_long_files() -> list[str]:
     collection = subprocess.run(words, capture_output=True, text=True, check=False)
     if collection.returncode:
         sys.exit(collection.stdout[-3_000:] + collection.stderr)
-    files = {get_file(line) for line in collection.stdout.splitlines() if ".py::" in line}
+    files = {line.partition("::")[0] for line in collection.stdout.splitlines() if ".py::" in line}
     if not os.environ.get("LIBRDKAFKA_TESTS"):
         print(f"Without LIBRDKAFKA_TESTS, the search leaves out {LIBRDKAFKA_FILE}.")
         files.remove(LIBRDKAFKA_FILE)

@@ -22,6 +22,8 @@ from pydantic import BaseModel, ConfigDict, Field
 from redbroker import Avro, DeserializationError, RedBroker, SerializationError
 from tests.support.schemas import BY_TOPIC, ORDER, VALUES, Order, avro_bytes, orders_with, record
 
+pytestmark = pytest.mark.slow
+
 
 class State(Enum):
     PAID = "PAID"

@@ -17,6 +17,8 @@ from redbroker.wire.record_set import to_varint
 from tests.kafka_clients.schemas.referee import RECORDED
 from tests.support.schemas import logical, orders_with, record
 
+pytestmark = pytest.mark.slow
+
 
 def reader(schema: Any) -> Any:
     return Avro()._build_reader(WriterSchema("AVRO", json.dumps(schema), {}))

@@ -13,6 +13,9 @@ from redbroker import Avro
 from redbroker.schemas.registry import WriterSchema
 from tests.support.schemas import logical, orders_with, record, with_schema
 
+pytestmark = pytest.mark.slow
+
+
 MILLIS = logical("long", "timestamp-millis")
 SECOND = datetime(1970, 1, 1, 0, 0, 1, tzinfo=UTC)
 

@@ -28,6 +28,7 @@ async def read(kind: Any, theirs: Any, ours: Any, value: Any) -> Any:
         return (await t.sent("orders"))[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("theirs", "ours", "number", "kind", "value"),
     [

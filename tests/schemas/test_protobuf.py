@@ -28,6 +28,9 @@ from tests.support.schemas import (
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 CONFIG = {**BY_TOPIC, "use.deprecated.format": False}
 
 

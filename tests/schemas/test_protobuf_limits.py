@@ -41,6 +41,7 @@ def test_too_many_items_are_undecodable(file: FileDescriptorProto) -> None:
             CHECK(before + file.SerializeToString())
 
 
+@pytest.mark.slow
 def test_long_texts_pass_and_changed_bytes_raise_nothing_else() -> None:
     data = FileDescriptorProto(
         message_type=[{"field": [{"number": 1}] * 9}] * 2, syntax="x" * 9_000

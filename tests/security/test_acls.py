@@ -20,6 +20,9 @@ from redbroker.security.acls import (
 )
 from tests.support.repetitions import quick_examples
 
+pytestmark = pytest.mark.slow
+
+
 ALLOW = PermissionType.ALLOW
 DENY = PermissionType.DENY
 LITERAL = PatternType.LITERAL

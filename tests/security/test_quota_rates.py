@@ -15,6 +15,9 @@ from hypothesis import strategies as st
 from redbroker.security.quota_rates import Allowance, compute_fair_part
 from tests.support.repetitions import in_long, quick_examples
 
+pytestmark = pytest.mark.slow
+
+
 RATE = 1_000_000.0
 EXCHANGE_S = 0.25
 WARM_UP_S = 6.0

@@ -25,6 +25,9 @@ from redbroker.security.scram import (
 from tests.support.logins import scram_final
 from tests.support.repetitions import quick_examples
 
+pytestmark = pytest.mark.slow
+
+
 SECRET = b"s" * 32
 PASSWORD = "pencil"
 ALICE = {mechanism: derive(mechanism, PASSWORD) for mechanism in Mechanism}

@@ -25,6 +25,7 @@ def test_without_cryptography_a_mistake_names_its_setting(tmp_path: Path, monkey
         load_certificate_and_key(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "storage_", wrong, None)
 
 
+@pytest.mark.slow
 def test_mistakes_name_the_setting_and_the_cause(tmp_path: Path) -> None:
     """OpenSSL would ask for the passphrase, and a worker would wait for it."""
     authority = Authority(tmp_path)

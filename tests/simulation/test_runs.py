@@ -15,6 +15,9 @@ from tests.simulation.run import LOADS
 from tests.support import repetitions
 from tests.support.repetitions import quick_and_long
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 
 

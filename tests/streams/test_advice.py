@@ -27,7 +27,7 @@ from redbroker.base.errors import KafkaError
 from tests.streams.following import at_run_time, at_the_start, refused  # noqa: F401
 from tests.streams.following.deployments import CASES, Case, Deployments, make_app
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 PACKAGES = ("redbroker.streams", "redbroker.app.streams", "redbroker.app.topics")
 WARNINGS = [case for case in CASES if isinstance(case.advice, Advice)]

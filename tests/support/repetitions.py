@@ -30,7 +30,7 @@ def in_long(*cases: Any) -> list[Any]:
 
 def in_real_time(why: str, *values: Any) -> Any:
     """Return one `long` case with a limit of wall time that a busy machine can exceed. It gets a second try."""
-    return pytest.param(*values, marks=[pytest.mark.long, pytest.mark.real_time(why)])
+    return pytest.param(*values, marks=[pytest.mark.long, pytest.mark.flaky(reruns=1, reason=why)])
 
 
 def seeds(*, quick: int, total: int) -> list[Any]:

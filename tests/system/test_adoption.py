@@ -17,7 +17,7 @@ from tests.support.clusters import a_cluster, a_sentinel
 from tests.support.quorum import DURABLE, Quorum, Voter
 from tests.support.servers import Server
 
-pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
 
 class Way:

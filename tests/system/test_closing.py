@@ -11,6 +11,9 @@ import pytest
 
 from tests.support.clusters import Cluster
 
+pytestmark = pytest.mark.slow
+
+
 PROGRAM = """
 import asyncio, itertools, sys, time
 import uvloop
@@ -72,7 +75,6 @@ def test_leak():
 """
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(
     "case", ["a_former_master_owes_a_reply", "a_redirect_arrives_during_the_close", "the_opening_is_cancelled"]
 )

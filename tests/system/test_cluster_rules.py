@@ -21,6 +21,8 @@ from tests.support.waiting import until
 from tests.support.worker import DirectWorker, only
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def engine(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Engine]:

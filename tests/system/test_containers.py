@@ -23,7 +23,8 @@ from tests.support.clusters import Cluster
 from tests.support.servers import Server, free_port, started, wait_until
 from tests.support.tools import missing
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 ROOT = Path(__file__).parents[2]
 COMPOSE = ("docker-compose.yml", "deploy/localhost.yml", "deploy/secure.yml", "deploy/quorum.yml", "deploy/tiering.yml")

@@ -19,7 +19,8 @@ from tests.support.group_members import Member
 from tests.support.servers import Server
 from tests.support.worker_process import running_workers
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 GAP_S = 2.0
 """The maximum pause: the dead worker is detected after 800 ms, then the clients look for a new coordinator."""
@@ -62,7 +63,7 @@ def test_a_killed_coordinator_costs_no_rebalance_and_no_record(monkeypatch: pyte
 
 
 @pytest.mark.long
-@pytest.mark.real_time("measures a pause")
+@pytest.mark.flaky(reruns=1, reason="measures a pause")
 @pytest.mark.parametrize(
     ("client", "protocol"),
     [("confluent-kafka", "classic"), ("confluent-kafka", "consumer"), ("aiokafka", "classic")],

@@ -15,6 +15,9 @@ from tests.support.console import running_console
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 JOB_BYTES = 400_000
 JOBS = 24
 """Of each kind: schedules, delayed jobs, waiting jobs, results and dead letters."""

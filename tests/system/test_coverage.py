@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import subprocess
 import sys
@@ -59,9 +58,3 @@ def test_a_killed_process_counts_and_a_branch_that_is_not_taken_is_named(tmp_pat
     assert "7 of 9 statements have run: 77.78%" in result.stdout
     assert (tmp_path / "build/coverage.txt").read_text() == "redbroker/numbers.py: 7 8\n"
     assert not list(package.rglob("*.pyc")), "later programs would run with probes"
-
-    blocks = json.loads((tmp_path / "build/coverage/blocks.json").read_text())
-    [measurements] = (tmp_path / "build/coverage").glob("*.jsonl")
-    in_process, in_child = map(json.loads, measurements.read_text().splitlines())
-    assert [blocks[number][1] for number in in_process["blocks"]] == [[5], [6]]
-    assert [blocks[number][1] for number in in_child["blocks"]] == [[2, 4, 10], [11, 12]]

@@ -20,6 +20,8 @@ from tests.support.secure_servers import PASSWORDS
 from tests.support.teams import Teams, running_teams
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def teams(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Teams]:

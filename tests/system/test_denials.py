@@ -52,6 +52,7 @@ def count_denied(worker: Worker) -> int:
     return worker.broker.audit.counts[Event.DENIED]
 
 
+@pytest.mark.slow
 async def test_a_running_service_is_denied_nothing(
     valkey: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

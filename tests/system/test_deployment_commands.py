@@ -12,6 +12,9 @@ import yaml
 from deploy.kubernetes.single_files import package
 from tests.support.kubernetes import ROOT, needs_kustomize, one
 
+pytestmark = pytest.mark.slow
+
+
 PAGES = [page.read_text().replace("\\\n", "") for page in [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]]
 SETUPS = ("workers", "workers-secure", "voters", "voters-secure")
 NEEDS_VOTERS = re.compile(r"\b(valkey|voter|cluster-init)\b")

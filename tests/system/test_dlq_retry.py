@@ -21,6 +21,8 @@ from tests.support.streams import until_settled
 from tests.support.teams import running_teams
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def storage(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Server:

@@ -34,6 +34,9 @@ from tests.system.permissions.scene import SECRET, Scene, build_scene
 from tests.system.permissions.sdk import list_sdk_actions
 from tests.system.permissions.stage import open_stage
 
+pytestmark = pytest.mark.slow
+
+
 ACTIONS = [*list_sdk_actions(), *list_requests(), *list_commands(), *list_console_actions(), *list_renaming_actions()]
 DELETIONS = [action for action in ACTIONS if action.name.startswith("queue delete")]
 """They need the most permissions, one for each of their steps."""

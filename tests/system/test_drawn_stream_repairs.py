@@ -27,6 +27,9 @@ from redbroker.streams.declare.table import Table
 from tests.streams.run.tasks.test_dead_letters import resent
 from tests.support.repetitions import seeds
 
+pytestmark = pytest.mark.slow
+
+
 RECORDS = {"r1": "r1a r1b r1c", "r2": "r2a r2a r2b", "r3": "r3a", "r4": "r4b r4a"}
 DEPTH = 4
 ROUNDS_MAX = 5

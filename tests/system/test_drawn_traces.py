@@ -32,7 +32,7 @@ from tests.operations.trace.tracing import search_all, trace
 from tests.support.repetitions import seeds
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 KEYS = ("order-1", "order-2")
 QUEUE = "mails"

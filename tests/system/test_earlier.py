@@ -11,6 +11,9 @@ import pytest
 from tests.system.earlier.__main__ import ADDITIONS, create_environment
 from tests.system.earlier.evidence import Evidence, check_code, check_package
 
+pytestmark = pytest.mark.slow
+
+
 EXAMPLE = "import redbroker\nprint(redbroker.__name__)\n"
 
 

@@ -22,7 +22,7 @@ from tests.system.faults.nemesis import Nemesis
 from tests.system.faults.run import ALL, Plan, run
 from tests.system.faults.scenarios import ALWAYS, TOPIC, Writer, judged
 
-pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
 
 CLIENTS = ("confluent-writes", "sdk-writes", "jobs-writes", "confluent-reads", "sdk-reads", "sdk-members")
 AFTER_PROMOTION_S = 5.0
@@ -42,7 +42,7 @@ def pauses(history: Path, since: float, until: float) -> dict[str, float]:
     return dict(longest)
 
 
-@pytest.mark.real_time("measures pauses")
+@pytest.mark.flaky(reruns=1, reason="measures pauses")
 @pytest.mark.parametrize("sentinel", [True, False], ids=["sentinel", "cluster"])
 def test_with_two_of_three_copies_all_clients_continue_after_a_failover(tmp_path: Path, sentinel: bool) -> None:
     def faults(nemesis: Nemesis, plan: Plan) -> None:
@@ -83,7 +83,7 @@ async def pause_of(url: str, failover: Callable[[], object], min_insync: int | N
         return time.monotonic() - began
 
 
-@pytest.mark.real_time("measures a pause")
+@pytest.mark.flaky(reruns=1, reason="measures a pause")
 async def test_all_copies_continue_soon_if_the_old_master_gets_replicaof() -> None:
     with watched() as copies:
 
@@ -93,13 +93,13 @@ async def test_all_copies_continue_soon_if_the_old_master_gets_replicaof() -> No
         assert await pause_of(copies.url, failover) < PLANNED_S
 
 
-@pytest.mark.real_time("measures a pause")
+@pytest.mark.flaky(reruns=1, reason="measures a pause")
 async def test_all_copies_continue_soon_after_cluster_failover() -> None:
     with a_cluster(1, 2) as cluster:
         assert await pause_of(cluster.url, lambda: cluster.failover(0)) < PLANNED_S
 
 
-@pytest.mark.real_time("measures a pause")
+@pytest.mark.flaky(reruns=1, reason="measures a pause")
 @pytest.mark.parametrize(("replicas", "min_insync"), [(1, None), (2, 2)])
 async def test_writes_continue_soon_after_the_command_failover(replicas: int, min_insync: int | None) -> None:
     with a_master(replicas) as servers:

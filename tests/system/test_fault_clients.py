@@ -19,7 +19,7 @@ from tests.system.faults.kafka_clients import COMMIT_S, confluent_joins, conflue
 from tests.system.faults.late import LateRequests, copied
 from tests.system.faults.place import Place
 
-pytestmark = [pytest.mark.system, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 class LostResponse(LateRequests):

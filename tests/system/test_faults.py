@@ -11,7 +11,8 @@ from tests.system.faults.nemesis import FAULTS
 from tests.system.faults.report import page
 from tests.system.faults.run import LOADS, Outcome, Plan, run
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 POLICY = Policy()
 ROUNDS = (

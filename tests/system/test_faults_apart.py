@@ -24,7 +24,7 @@ from tests.system.faults.run import Plan, run
 from tests.system.faults.scenarios import BURST, SETTLED, TOPIC, left_in_a_minority
 from tests.system.faults.world import joined, party_of
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(90)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(90)]
 
 CLIENTS = ("confluent-writes", "sdk-writes", "confluent-reads", "sdk-reads", "acks-one-writes")
 

@@ -14,6 +14,9 @@ from tests.system.faults.checker import Policy, Verdict, check
 from tests.system.faults.history import payload, value_of
 from tests.system.faults.place import HANDLER_ATTEMPTS
 
+pytestmark = pytest.mark.slow
+
+
 LOG = "t:0"
 Ops = list[dict[str, Any]]
 
@@ -401,7 +404,6 @@ def check_removal_of_a_record(operations: Ops, data: st.DataObject) -> None:
     assert "lost-write" in check(operations).fatal()
 
 
-@pytest.mark.system
 @pytest.mark.long  # twenty seconds
 def test_a_million_records_are_checked_in_seconds() -> None:
     count = 1_000_000

@@ -16,8 +16,6 @@ from tests.system.faults.report import KEPT, page
 from tests.system.faults.run import Outcome, Plan, run
 from tests.system.faults.services import SERVICES
 
-pytestmark = pytest.mark.system
-
 GOING_BACK = (["master-goes-back"], ["deploy-services"], ["master-goes-back-unseen"])
 
 

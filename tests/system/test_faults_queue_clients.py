@@ -16,7 +16,7 @@ from tests.system.faults.history import History
 from tests.system.faults.place import JOBS, LOCK_S, REMOTE, Place
 from tests.system.faults.queue_clients import record_fetches
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @pytest.mark.parametrize("name", ["member", f"{REMOTE}member"])

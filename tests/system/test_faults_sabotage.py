@@ -31,7 +31,7 @@ from tests.system.faults.transaction_scenarios import (
 )
 from tests.system.faults.voter_scenarios import counted_copies, replicas_swapped
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

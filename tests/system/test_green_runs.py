@@ -6,6 +6,9 @@ import pytest
 
 from tests.support.programs import ROOT
 
+pytestmark = pytest.mark.slow
+
+
 TOOLS = """
 import pytest
 from tests.support.tools import fetched, need
@@ -38,18 +41,11 @@ TRIES = """
 import collections, pytest
 tries = collections.Counter()
 
-def fail(name, times):
-    tries[name] += 1
-    assert tries[name] > times, "too late"
-
-@pytest.mark.long
-@pytest.mark.real_time("it measures a pause")
-@pytest.mark.parametrize("times", [0, 1, 2])
-def test_marked(times):
-    fail(times, times)
-
-def test_unmarked():
-    fail("unmarked", 1)
+@pytest.mark.flaky(reruns=1)
+@pytest.mark.parametrize("failures", [0, 1, 2])
+def test_marked(failures):
+    tries[failures] += 1
+    assert tries[failures] > failures
 """
 OUTCOMES = """
 import os, warnings, pytest
@@ -77,10 +73,8 @@ def plain(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run(pytester: pytest.Pytester, *words: str) -> pytest.RunResult:
-    ours = ("-ptests.support.tools", "-ptests.support.second_try", "-ptests.support.forked_run")
-    return pytester.runpytest_subprocess(
-        "-q", "--strict-markers", "-omarkers=long", "-pxdist", "-prerunfailures", *ours, *words
-    )
+    ours = ("-ptests.support.tools", "-ptests.support.forked_run")
+    return pytester.runpytest_subprocess("-q", "--strict-markers", "-pxdist", "-prerunfailures", *ours, *words)
 
 
 def test_without_tools_a_run_passes_and_its_last_line_says_what_to_install(pytester: pytest.Pytester) -> None:
@@ -104,30 +98,15 @@ def test_if_tools_are_required_a_missing_one_is_a_failure(
     result.stdout.fnmatch_lines(["*a tool is missing*fix: install npm", "the registry does not answer"])
 
 
-def test_only_a_marked_test_gets_a_second_try_and_the_run_names_it(pytester: pytest.Pytester) -> None:
+def test_a_run_in_forks_names_each_second_try(pytester: pytest.Pytester, pytestconfig: pytest.Config) -> None:
     pytester.makepyfile(test_tries=TRIES)
-    result = run(pytester, "--forks=1")
-    assert [line.partition(" - ")[0] for line in result.outlines if line.startswith(("SECOND TRY", "FAILED"))] == [
-        "SECOND TRY test_tries.py::test_marked[1]",
-        "SECOND TRY test_tries.py::test_marked[2]",
+    [summary_option] = [option for option in pytestconfig.getini("addopts") if option.startswith("-r")]
+    result = run(pytester, "--forks=1", summary_option)
+    assert sorted(line.partition(" - ")[0] for line in result.outlines if line.startswith(("RERUN", "FAILED"))) == [
         "FAILED test_tries.py::test_marked[2]",
-        "FAILED test_tries.py::test_unmarked",
+        "RERUN test_tries.py::test_marked[1]",
+        "RERUN test_tries.py::test_marked[2]",
     ]
-    result.stdout.fnmatch_lines(["SECOND TRY * - AssertionError: too late"])
-
-
-def test_the_marker_needs_a_reason(pytester: pytest.Pytester) -> None:
-    pytester.makepyfile("import pytest\n@pytest.mark.real_time\ndef test_marked(): ...")
-    result = run(pytester)
-    assert result.ret == pytest.ExitCode.USAGE_ERROR
-    result.stderr.fnmatch_lines(["*test_marked: real_time has no reason*"])
-
-
-def test_a_test_with_a_second_try_must_be_long(pytester: pytest.Pytester) -> None:
-    pytester.makepyfile("import pytest\n@pytest.mark.real_time('it measures a pause')\ndef test_marked(): ...")
-    result = run(pytester)
-    assert result.ret == pytest.ExitCode.USAGE_ERROR
-    result.stderr.fnmatch_lines(["*test_marked: *no second try; fix: also mark it long*"])
 
 
 def test_forks_run_each_test_once_report_all_of_it_and_stop_their_fixtures(pytester: pytest.Pytester) -> None:

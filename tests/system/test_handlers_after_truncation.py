@@ -133,7 +133,6 @@ async def test_random_truncations_and_deploys(connection: Connection, options: s
         assert max(invoices.values()) == 1
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(
     ("options", "has_a_commit"),
     [({"dlq": "dead"}, True), ({"exactly_once": True}, True), ({"auto_offset_reset": "latest"}, False)],
@@ -247,7 +246,6 @@ async def test_a_new_record_does_not_inherit_the_delayed_job_of_a_lost_one(conne
         await until(lambda: "new" in reminded)
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("options", ["default", "exactly_once", *in_long("dlq", "exactly_once, batch")])
 @pytest.mark.parametrize("noticed_by", ["a read", "a commit"])
 async def test_redis_loses_results_and_commits_but_no_order(

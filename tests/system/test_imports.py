@@ -25,7 +25,8 @@ from tests.support.tools import need
 from tests.support.warm_python import WARM
 from tests.support.worker_process import WorkerProcess
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 ROOT = Path(__file__).parents[2]
 PAUSES = {

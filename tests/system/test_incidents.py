@@ -75,6 +75,7 @@ def test_the_headline_names_the_cause(incident: Incident, observations) -> None:
     assert not list(check_headlines(incident, observations[incident.name].headlines))
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_the_first_minute_without_redis(tmp_path, servers: None) -> None:
     (seen,) = observe_all(tmp_path, [REDIS_DOWN], REDIS_DOWN.alert_within_s).values()

@@ -12,6 +12,9 @@ import pytest
 
 from tests.support.servers import Server, wait_until
 
+pytestmark = pytest.mark.slow
+
+
 PAGES = 150
 PROGRAM = f"""
 import asyncio, os, signal, sys

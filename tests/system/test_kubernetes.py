@@ -40,7 +40,7 @@ from tests.support.kubernetes import (
 from tests.support.servers import Server, free_port, redis_binary, started, wait_until
 
 pytestmark = [
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.needs("redis-server", "redis-cli"),
     needs_kustomize,
 ]

@@ -20,7 +20,7 @@ from tests.support.kubernetes import MANUAL, PRODUCTION, ROOT, WITH_OWN_REDIS, W
 from tests.support.servers import wait_until
 from tests.system.earlier.releases import RELEASES
 
-pytestmark = [pytest.mark.system, pytest.mark.long, pytest.mark.timeout(900), pytest.mark.needs("openssl")]
+pytestmark = [pytest.mark.long, pytest.mark.timeout(900), pytest.mark.needs("openssl")]
 
 SCHEMAS = ROOT / ".venv" / "kubernetes" / "schemas"
 QUOTA = "requests.cpu=40,requests.memory=80Gi,limits.memory=120Gi"

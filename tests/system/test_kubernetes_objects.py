@@ -32,7 +32,7 @@ from tests.support.kubernetes import (
 )
 from tests.support.tools import missing
 
-pytestmark = needs_kustomize
+pytestmark = [pytest.mark.slow, needs_kustomize]
 SCHEMAS = ROOT / ".venv" / "kubernetes" / "schemas"
 
 

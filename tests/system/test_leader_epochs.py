@@ -32,7 +32,8 @@ from tests.support.truncation import start_epoch
 from tests.support.waiting import until
 from tests.support.wire_client import WireClient
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 PARTITIONS = 12
 SILENT_S = 8.0
@@ -186,7 +187,12 @@ async def test_new_epochs_of_healthy_masters_are_read_while_another_master_hangs
     ("timeout_s", "move_s_max"),
     [
         pytest.param(30, 25, id="before the timeout"),
-        pytest.param(8, LEADERS_MOVE_S, id="soon", marks=[pytest.mark.long, pytest.mark.real_time("measures a pause")]),
+        pytest.param(
+            8,
+            LEADERS_MOVE_S,
+            id="soon",
+            marks=[pytest.mark.long, pytest.mark.flaky(reruns=1, reason="measures a pause")],
+        ),
     ],
 )
 def test_partitions_of_healthy_masters_move_while_another_master_hangs(pair: Pair, move_s_max: float) -> None:

@@ -10,7 +10,8 @@ import pytest
 from tests.support.programs import run_program
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 LIBRARIES = {"fastcrc", "hiredis", "opentelemetry", "orjson", "pydantic", "pydantic_core", "typing_extensions"}
 THEIR_DEPENDENCIES = {"annotated_types", "idna", "importlib_metadata", "sniffio", "typing_inspection", "zipp"}

@@ -23,7 +23,7 @@ from tests.system.test_handlers_after_truncation import send
 from tests.system.test_services_after_snapshots import LOST_RECORDS, MASTERS, SETTLED_S, billing, count_invoices
 from tests.system.test_services_after_snapshots import cluster as cluster
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 DELAYED_JOBS = "delayed jobs that this process has sent since"
 

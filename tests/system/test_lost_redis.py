@@ -18,6 +18,9 @@ from tests.support.servers import Server, wait_until
 from tests.support.tiered import LOCAL_NOTHING, write_snapshot
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
+
 RECORDS = 3_000
 LATER = 100
 

@@ -15,6 +15,9 @@ from tests.support.clusters import a_master
 from tests.support.rewriting_proxy import proxy_to
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 JOBS = 320
 
 

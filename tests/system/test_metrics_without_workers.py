@@ -36,7 +36,6 @@ VARIABLES = [
 
 
 @pytest.mark.needs("prometheus")
-@pytest.mark.system
 @pytest.mark.timeout(300)
 @pytest.mark.long
 def test_one_worker_reports_what_services_do_in_redis(valkey: Server, tmp_path: Path) -> None:

@@ -22,6 +22,9 @@ from tests.support.outbox_service import METADATA
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 PARTITIONS = 8
 
 

@@ -11,6 +11,8 @@ from tests.operations.dead_letters.test_reruns import bury, create_with_record, 
 from tests.support.servers import wait_until
 from tests.support.teams import Teams, running_teams
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def teams(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Teams]:

@@ -22,7 +22,8 @@ from tests.system.faults.rolling import roll
 from tests.system.faults.run import Plan, run
 from tests.system.faults.versions import Version, released
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 ROOT = Path(__file__).parents[2]
 

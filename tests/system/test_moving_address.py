@@ -23,7 +23,8 @@ from tests.support.storages import Load, opened
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 TAIL = b"rb:{one:0}:tail"
 RECOVERY_S = 15

@@ -18,6 +18,9 @@ from tests.support.servers import wait_until
 from tests.system.faults.run import Outcome, Plan
 from tests.system.faults.verdict import Verdict
 
+pytestmark = pytest.mark.slow
+
+
 TESTS = """
 import subprocess
 

@@ -14,6 +14,9 @@ import redbroker
 from redbroker.base.errors import format_install_advice
 from tests.support.programs import ROOT
 
+pytestmark = pytest.mark.slow
+
+
 FULL, THIN = (tomllib.loads((ROOT / each / "pyproject.toml").read_text()) for each in (".", "sdk"))
 
 

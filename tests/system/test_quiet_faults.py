@@ -20,7 +20,9 @@ from tests.support.engines import engine_on
 from tests.support.storages import on_masters
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
+
 PARTITIONS = 12
 FAULT_S = 2.5
 

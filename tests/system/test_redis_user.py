@@ -20,7 +20,8 @@ from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
 from tests.support.worker_process import running_workers
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 PASSWORD = "a:b/c?d"
 ESCAPED = "a%3Ab%2Fc%3Fd"

@@ -16,6 +16,8 @@ from tests.support.children import runs
 from tests.support.programs import ROOT
 from tests.support.servers import wait_until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Checkout:

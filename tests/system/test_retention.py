@@ -28,7 +28,8 @@ from tests.support.servers import Server, wait_until
 from tests.support.tools import need
 from tests.support.worker_process import running_workers
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 KEYS = 500
 BATCHES = 600

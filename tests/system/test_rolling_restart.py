@@ -10,7 +10,8 @@ from examples.load import Load
 from examples.processes import Process, stop_all
 from tests.support.servers import Server, free_port
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 WORKERS = 3
 PARTITIONS = 6

@@ -17,6 +17,8 @@ from tests.support.rewriting_proxy import Proxy, proxy_to
 from tests.support.servers import Server, free_port
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def proxy(valkey: Server) -> AsyncIterator[Proxy]:

@@ -10,6 +10,9 @@ import pytest
 
 from tests.support.programs import ROOT
 
+pytestmark = pytest.mark.slow
+
+
 COMBINATIONS = """
 import pytest
 

@@ -33,7 +33,8 @@ from tests.support.storages import impatient
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 ROOT = Path(__file__).parents[2]
 WORK = TopicPartition("work", 0)

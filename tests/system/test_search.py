@@ -12,6 +12,9 @@ from tests.runs.parts import describe_checkout
 from tests.runs.search import Journal, list_parts, search
 from tests.support.checkouts import Checkout
 
+pytestmark = pytest.mark.slow
+
+
 LONG_FILES = ["tests/jobs/test_a.py", "tests/jobs/test_b.py", "tests/system/test_c.py", "tests/system/test_d.py"]
 NAMES = ["tests/jobs", "tests/system/test_c.py", "faults/voters", "simulate"]
 JOURNAL = Journal(Path("build/state/search.jsonl"))

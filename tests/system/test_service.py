@@ -18,7 +18,7 @@ from tests.support.tools import need
 from tests.support.waiting import until
 from tests.system.faults.run import LOADS, Plan, run
 
-pytestmark = [pytest.mark.system, pytest.mark.long]
+pytestmark = pytest.mark.long
 
 
 @pytest.fixture

@@ -14,7 +14,7 @@ from redbroker.engine.log.log import Log
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 FOLLOWS_WITHIN_S = 6
 OPTIONS: dict[str, dict[str, Any]] = {

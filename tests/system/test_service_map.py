@@ -29,6 +29,9 @@ from tests.support.servers import Server
 from tests.support.teams import Teams, running_teams
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 Wire = tuple[str, str, str]
 """A service, `writes` or `reads`, and a topic."""
 

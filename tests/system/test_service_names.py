@@ -23,6 +23,9 @@ from tests.support.programs import build_warm_command
 from tests.support.servers import Server, wait_until
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
+
 FACTORY = """
 from redbroker import RedBroker
 

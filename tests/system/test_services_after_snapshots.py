@@ -32,7 +32,7 @@ from tests.support.virtual_redis import VirtualRedis
 from tests.support.waiting import until
 from tests.system.test_handlers_after_truncation import read_all, send
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 RETRY = Retry(attempts=5, backoff_s=0.1)
 SETTLED_S = 20

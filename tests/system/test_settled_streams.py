@@ -17,7 +17,7 @@ from redbroker.streams.run.tasks.upstream import Upstream
 from tests.support.apps import instance_of
 from tests.support.repetitions import seeds
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def build_chained_windows() -> RedBroker:

@@ -19,7 +19,8 @@ from redbroker.engine.slots import key_slot
 from tests.support.clusters import Cluster, a_cluster
 from tests.support.servers import Server, wait_until
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 PARTITIONS = 12
 SILENT_S = 8.0
@@ -137,7 +138,7 @@ def test_records_of_other_masters_do_not_wait_for_the_timeout(
 
 
 @pytest.mark.long
-@pytest.mark.real_time("measures a delay")
+@pytest.mark.flaky(reruns=1, reason="measures a delay")
 @pytest.mark.parametrize("client", [with_librdkafka, with_the_sdk], ids=["librdkafka", "sdk"])
 def test_records_of_other_masters_come_as_ever(place: Place, client: Callable[[Reader], None]) -> None:
     assert measure_delay_s(place, client, silent_s=SILENT_S) < LATE_S

@@ -19,7 +19,8 @@ from tests.support.servers import wait_until
 from tests.support.worker_process import addresses_of, running_workers
 from tests.system.steady_load import read_all, send_all
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 PARTITIONS = 6
 

@@ -42,7 +42,7 @@ from tests.system.stored import (
 from tests.system.stored.cluster import GROUPS, TOPICS, YEAR_2020_MS, a_worker, read_audit, until_forgotten
 from tests.system.stored.fixture import FIXTURES, a_folder, commands_of, finish, make, read, unpack
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 
 RELEASES = sorted(FIXTURES.glob("*.tar.xz"))

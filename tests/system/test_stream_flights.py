@@ -12,6 +12,9 @@ from tests.streams.flights.programs import PROGRAMS, Sources
 from tests.streams.flights.running import START_MS, run_in_memory, run_on_server
 from tests.streams.flights.verdict import Observed, compute_expected, find_faults
 
+pytestmark = pytest.mark.slow
+
+
 FEEDS_BY_NAME = {str(feed): feed for feed in FEEDS}
 SAMPLE = (
     ("mean_delay", "backlog-week-value-before"),

@@ -25,7 +25,7 @@ from redbroker.wire.partitioner import choose_partition
 from tests.operations.trace.tracing import trace
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 SETTLE_S = 30
 FIRST = frozenset({(0, 0)})

@@ -27,6 +27,7 @@ QUICK_SEEDS = (7, 23, 6, 8, 12, 13, 26, 28, 35, 42, 60, 87, 90, 95, 156, 174, 36
 PROCESSES_NEED_TIME = "real processes must finish within the referee's patience"
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize(
     ("mode", "seeds"),
@@ -78,6 +79,7 @@ def make_program(records: Iterable[Record]) -> Program:
     return Program(seed=0, steps=steps, records=tuple(records), partitions=1, has_idle=False, settings={})
 
 
+@pytest.mark.slow
 def test_a_wrong_result_is_found_and_printed_as_the_smallest_program(monkeypatch: pytest.MonkeyPatch) -> None:
     times_ms = [1_000, 2_000, 5_000, 3_500, 6_000, 7_000]
     program = make_program(Record("a", "k0", value=1, ms=time_ms) for time_ms in times_ms)

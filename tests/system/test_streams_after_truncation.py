@@ -25,7 +25,7 @@ from tests.support.truncation import start_epoch
 from tests.support.virtual_redis import VirtualRedis
 from tests.system.test_handlers_after_truncation import read_all, send
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 INPUT = "*{orders:0}*"
 TASKS = "*{s:billing:*"

@@ -25,6 +25,9 @@ from tests.support.stream_process import a_process, counts, word_count
 from tests.support.unreliable import Unreliable
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 WORDS = list("abcdefghijklmnopqrst")
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
+
 from redbroker import RedBroker
 from tests.support.apps import instance_of
 from tests.support.servers import Server
@@ -40,6 +42,7 @@ async def test_an_internal_topic_gets_the_partitions_that_it_had(valkey: Server)
         assert await counts(app) == {word: [1, 2, 3] for word in WORDS}
 
 
+@pytest.mark.slow
 async def test_the_app_begins_anew_if_redis_loses_everything(valkey: Server) -> None:
     async with word_count(valkey.url) as app:
         await send(app, 1)

@@ -13,6 +13,9 @@ from tests.support.servers import Server
 from tests.support.truncation import save_log, truncate_log
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 IN = TopicPartition("in", 0)
 
 

@@ -27,6 +27,9 @@ from tests.support.clusters import Cluster, a_sentinel
 from tests.support.servers import Server, free_port, wait_until
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
+
 SERVICE = Path(__file__).parents[1] / "support" / "takeover_service.py"
 PARTITIONS = 4
 TAKEOVER_S = 5.0

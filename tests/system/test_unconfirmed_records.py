@@ -16,7 +16,6 @@ from redbroker.wire.records import Record, build_batch
 from tests.support.servers import Server, started, valkey_binary, wait_until
 from tests.support.tools import need
 
-pytestmark = pytest.mark.system
 OLD_MS = 3_600_000
 
 

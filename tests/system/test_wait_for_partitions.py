@@ -17,6 +17,8 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import addresses_of, running_workers
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("scheme", ["redis", "kafka"])
 async def test_a_wait_for_a_silent_member_is_mentioned_once_and_later_a_warning(

@@ -14,7 +14,7 @@ from tests.support.programs import run_program
 from tests.support.warm_python import WARM
 from tests.system.faults.apart import NotPermitted, a_network
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="other systems start new processes")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="other systems start new processes")]
 
 IS_FORK = "import sys; print('redbroker.engine' in sys.modules)"
 SHOWS = """

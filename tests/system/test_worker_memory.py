@@ -26,7 +26,8 @@ from tests.support.leftovers import find_holders
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
+
 
 NAME = "short-lived"
 """Part of the name of the topic, the group, the transactional id and the clients."""

@@ -101,6 +101,7 @@ def test_the_size_limit_is_exact(codec: int) -> None:
         decompress(codec, packed, len(data) - 1)
 
 
+@pytest.mark.slow
 @every_codec
 def test_a_small_batch_cannot_use_much_memory(codec: int) -> None:
     bomb = compress(codec, bytes(50_000_000))

@@ -15,6 +15,9 @@ from redbroker.wire.schema import NULL_UUID, MalformedMessage, Struct, get_decod
 from tests.support.repetitions import quick_examples
 from tests.wire.samples import EVERYTHING, encoded, malformed, object_of
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = parse(EVERYTHING, "Everything")
 VERSIONS = [(0, False), (1, False), (2, True), (3, True)]
 at_every_version = pytest.mark.parametrize(("version", "flexible"), VERSIONS)

@@ -21,6 +21,9 @@ from redbroker.wire.record_set import (
 )
 from tests.support.repetitions import quick_examples
 
+pytestmark = pytest.mark.slow
+
+
 blobs = st.none() | st.binary(max_size=200)
 records = st.builds(
     Record,

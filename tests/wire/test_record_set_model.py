@@ -341,6 +341,7 @@ def many() -> tuple[bytes, int]:
     return bytes(data), count
 
 
+@pytest.mark.slow
 def test_there_is_no_memory_leak() -> None:
     data, count = many()
     when = 2**40

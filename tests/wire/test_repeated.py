@@ -109,6 +109,7 @@ def frame_of(topic: Topic, batch: bytes, number: int, version: int) -> bytes:
     )
 
 
+@pytest.mark.slow
 @quick_examples(200)
 @settings(max_examples=1_500, deadline=None)
 @given(

@@ -22,6 +22,9 @@ from redbroker.wire.schema import Field, MalformedMessage, Struct, get_decoder
 from tests.support.repetitions import quick_and_long
 from tests.wire.samples import encoded, malformed, object_of
 
+pytestmark = pytest.mark.slow
+
+
 load_apis()
 MESSAGES_EACH = quick_and_long(3, 12)
 BROKEN_MESSAGES_EACH = quick_and_long(6, 30)

@@ -9,10 +9,12 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.system
 def test_the_module_starts_a_worker_with_these_options(tmp_path: Path) -> None:
     words = [sys.executable, "-m", "workers.broker", "--storage", f"embedded:{tmp_path}", "--port", "0"]
     worker = subprocess.Popen(words, cwd=ROOT, stdout=subprocess.PIPE)

@@ -22,7 +22,6 @@ def check(port: str, *words: str) -> int:
     return subprocess.run(command, cwd=ROOT, env=env, timeout=20).returncode
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("tls", ["false", "true"])
 def test_a_worker_is_healthy_until_it_stops(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tls: str) -> None:
     monkeypatch.setenv("REDBROKER_HTTP_TLS", tls)

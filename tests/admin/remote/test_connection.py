@@ -238,6 +238,7 @@ def test_quotas_slow_a_command_down(teams: Teams, monkeypatch: pytest.MonkeyPatc
     assert len(rejected) == 2 and teams.redis.out("consume a.slow") == "x\n"
 
 
+@pytest.mark.slow
 async def test_another_worker_continues_if_one_hangs_or_is_killed(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

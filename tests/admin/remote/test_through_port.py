@@ -27,6 +27,8 @@ from tests.support.teams import Teams, running_teams
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def in_redis(teams: Teams, work: Any) -> Any:
     async def whole() -> Any:

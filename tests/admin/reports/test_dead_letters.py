@@ -18,6 +18,8 @@ from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, copied_topic, copy, local_range, tiered_engine
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def connection(valkey: Server) -> AsyncIterator[Connection]:

@@ -109,6 +109,7 @@ def test_the_parts_are_those_of_the_keys(valkey: Server) -> None:
     assert "delayed jobs mails 2" in text and "other keys ~" in text and "~ is an estimate" in text
 
 
+@pytest.mark.slow
 def test_of_many_keys_only_a_sample_is_read(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     url = valkey.url.removesuffix("/0") + "/3"
     asyncio.run(fill(url, results=0))

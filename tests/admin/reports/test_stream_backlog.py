@@ -17,7 +17,7 @@ from tests.operations.trace.tracing import trace
 from tests.support.apps import instance_of
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def build_search(url: str, shape: str = "plain", *, is_broken: bool = False, work_s: float = 0) -> RedBroker:

@@ -176,6 +176,7 @@ CASES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES)
 async def test_failed_calls_free_their_variables_and_share_a_traceback(valkey: Server, watch: Watch, case: str) -> None:
     app = RedBroker(valkey.url, application_id="shop")

@@ -11,6 +11,9 @@ import pytest
 from tests.support.programs import run_program
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
+
 PROGRAM = """
 import asyncio, sys
 import django

@@ -25,6 +25,9 @@ from redbroker.base.callables import warn_of_function
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 SESSION = ContextVar("session", default="no session")
 ONCE = Retry(attempts=1)
 CALLED_WITH = list[int]()

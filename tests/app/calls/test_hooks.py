@@ -13,6 +13,8 @@ from redbroker import Job, RedBroker, Retry
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def test_hooks_of_the_process_surround_all_jobs_and_can_send(valkey: Server) -> None:
     app = RedBroker(valkey.url)

@@ -19,6 +19,9 @@ import structlog
 from redbroker import RedBroker, Retry, add_log_fields
 from tests.support.programs import run_program
 
+pytestmark = pytest.mark.slow
+
+
 log = logging.getLogger("shop")
 PERCENT = "%(topic)s/%(partition)d/%(offset)d %(group)s %(attempt)d %(message)s"
 

@@ -25,6 +25,7 @@ def refusal() -> httpx.HTTPError:
     return raised.value
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("kind", ["handler", "job"])
 async def test_the_hint_is_logged_once_and_prevents_dead_letters(

@@ -43,6 +43,7 @@ def outweighs(outcomes: list[int | None]) -> bool:
     )
 
 
+@pytest.mark.slow
 @mock.patch("redbroker.app.calls.outage_rule.SUCCESSES_MIN", FEW_SUCCESSES)
 @given(st.lists(st.tuples(st.integers(0, 4), st.booleans(), st.booleans()), min_size=20, max_size=80))
 def test_work_is_at_fault_exactly_if_successes_contradict_it(steps: list[tuple[int, bool, bool]]) -> None:
@@ -98,6 +99,7 @@ def is_any_blamed(needs_dependency: list[bool]) -> bool:
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("share", "blamed_max"), [(7, 0), (2, 20)])
 def test_work_that_needs_no_dependency_rarely_hides_one_of_1000_outages(share: int, blamed_max: int) -> None:
     dice = random.Random(share)

@@ -17,6 +17,8 @@ from redbroker.jobs.redis_store import RedisStore
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("scope", ["queue", "function"])
@@ -55,7 +57,7 @@ async def test_late_jobs_do_not_start_together(
 
 
 @pytest.mark.long
-@pytest.mark.real_time("child processes have the real clock")
+@pytest.mark.flaky(reruns=1, reason="child processes have the real clock")
 async def test_children_that_start_slowly_do_not_begin_their_jobs_together(valkey: Server, tmp_path: Path) -> None:
     app = RedBroker(valkey.url)
     queue = app.queue("work", concurrency=3)

@@ -12,6 +12,9 @@ import pytest
 from redbroker import RedBroker, Retry
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 ONCE = Retry(attempts=1)
 
 

@@ -156,6 +156,7 @@ def service(tmp_path: Path, valkey: Server) -> Iterator[Service]:
         found.end()
 
 
+@pytest.mark.slow
 def test_it_runs_some_queues_with_a_readable_log_and_only_the_libraries_of_the_sdk(service: Service) -> None:
     without = "import sys; sys.modules.update(typer=None, rich=None, structlog=None, watchfiles=None)"
     program = f"{without}; from redbroker.__main__ import main; main()"
@@ -169,6 +170,7 @@ def test_it_runs_some_queues_with_a_readable_log_and_only_the_libraries_of_the_s
     assert service.end() == 2 and "--reload needs watchfiles; fix: " in service.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("line", "error"),
     [
@@ -191,6 +193,7 @@ def test_a_wrong_line_gets_a_sentence(service: Service, line: str, error: str) -
     assert service.end() == 2 and error in service.log and "Traceback" not in service.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["kill", "ctrl-c", pytest.param("terminate", marks=pytest.mark.long)])
 def test_all_processes_finish_their_jobs_and_end_with_the_parent(service: Service, how: str) -> None:
     service.start("shop:app --processes 2")
@@ -251,6 +254,7 @@ def test_a_child_starts_again_unless_it_fails(service: Service) -> None:
     assert "[1] Has stopped." in service.log
 
 
+@pytest.mark.slow
 def test_the_second_child_takes_the_next_port_and_keeps_the_log_format_of_the_program(service: Service) -> None:
     port = free_port()
     (service.folder / "child.py").write_text(SECOND_CHILD)

@@ -163,7 +163,6 @@ def test_each_reference_has_a_target_and_each_schema_is_valid(printed: str) -> N
 
 
 @pytest.mark.long
-@pytest.mark.system
 @pytest.mark.timeout(600)  # the first run installs the parser
 def test_the_parser_of_asyncapi_accepts_it(printed: str) -> None:
     folders = [

@@ -12,7 +12,7 @@ from redbroker.base.errors import KafkaError
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 PAIRS = list(permutations(["group", "queue", "stream"], 2))
 
 

@@ -17,6 +17,8 @@ from redbroker.app.declarations.result_keys import describe_key_mismatch
 from redbroker.client.config import warn_once
 from redbroker.client.types import ConsumerRecord
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Account:

@@ -14,6 +14,9 @@ from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.handlers.subscription import SubscribeOptions
 from tests.support.apps import host_of
 
+pytestmark = pytest.mark.slow
+
+
 KEYWORDS = {
     name: parameter
     for name, parameter in inspect.signature(TypedTopic.subscribe).parameters.items()

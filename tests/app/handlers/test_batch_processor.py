@@ -23,6 +23,9 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
+
 NOWHERE = "redis://localhost:1"
 TWICE = Retry(attempts=2, backoff_s=10)
 
@@ -350,7 +353,6 @@ app.run()
 """
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(("count", "poison"), [(300, 150), *in_long((2_000, 1_450))])
 async def test_a_record_that_kills_its_process_is_the_only_dead_letter(
     valkey: Server, tmp_path: Path, count: int, poison: int

@@ -225,7 +225,6 @@ app.run()
 """
 
 
-@pytest.mark.system
 async def test_a_record_that_kills_its_process_becomes_a_dead_letter(valkey: Server) -> None:
     async with RedBroker(valkey.url) as app:
         await app.connection.engine.topics.create("work", 1)

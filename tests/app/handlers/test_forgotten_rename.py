@@ -21,6 +21,8 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import addresses_of, running_workers
 
+pytestmark = pytest.mark.slow
+
 
 class Books:
     """A service with one function, which may have several groups."""

@@ -48,6 +48,7 @@ class Bank:
                 await self._book(number, record)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"parallel_by_key": 16}, {"batch": 2}, {"to": "receipts"}])
 async def test_no_update_is_lost_and_a_busy_key_does_not_keep_its_retries_waiting(
     valkey: Server, options: dict[str, Any]

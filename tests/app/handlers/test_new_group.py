@@ -10,6 +10,8 @@ import pytest
 from redbroker import RedBroker
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(

@@ -19,7 +19,7 @@ from redbroker.client.types import OffsetAndMetadata
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 KINDS: dict[str, dict[str, Any]] = {
     "plain": {},

@@ -29,6 +29,9 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
+
 HOUR_S = 3600
 PER_PARTITION = 10_000
 """The value of a record is its offset, plus this for each partition before its own."""
@@ -289,7 +292,6 @@ app.run()
 """
 
 
-@pytest.mark.system
 async def test_a_marked_record_that_kills_its_process_becomes_a_dead_letter(valkey: Server) -> None:
     processes: list[subprocess.Popen[bytes]] = []
 

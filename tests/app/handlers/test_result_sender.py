@@ -19,7 +19,7 @@ from tests.support.reading import FIRST, orders, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 NUMBERS = [b"%d" % number for number in range(100)]
 HANDLER_S = 0.01

@@ -28,6 +28,8 @@ from tests.support.transactions import begun
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
 
 async def test_a_handler_is_cancelled_after_drain_s_and_its_record_handled_again(connection: Connection) -> None:
     seen: list[tuple[str, str]] = []
@@ -459,7 +461,6 @@ async def test_a_handler_that_hangs_makes_the_app_unhealthy(valkey: Server) -> N
         await until(lambda: app.health()["healthy"])
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("count", quick_and_long(150, 600))
 async def test_a_redis_restart_loses_and_reorders_no_records(count: int) -> None:
     with Server("--appendonly", "yes", "--appendfsync", "always") as server:

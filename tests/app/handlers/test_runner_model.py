@@ -29,6 +29,9 @@ from tests.support.reading import committed, reader
 from tests.support.repetitions import seeds
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 RECORDS = 30
 TIMEOUT_S = 1
 Outcome = Literal["returns", "raises", "is fatal", "hangs", "returns a wrong type"]

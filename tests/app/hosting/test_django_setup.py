@@ -10,6 +10,9 @@ import pytest
 from tests.support.programs import ROOT
 from tests.support.servers import Server, wait_until
 
+pytestmark = pytest.mark.slow
+
+
 BROKER = """
 import os
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "config.settings")

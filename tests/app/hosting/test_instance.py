@@ -12,6 +12,8 @@ from tests.support.closing_proxy import ClosingProxy
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def test_an_app_that_only_sends_logs_its_storage_and_the_topics_that_it_creates(
     valkey: Server, caplog: pytest.LogCaptureFixture

@@ -16,6 +16,8 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.errors import DeliveryError
 from redbroker.engine.log.log import Append
 
+pytestmark = pytest.mark.slow
+
 
 def service() -> tuple[RedBroker, CollectorRegistry]:
     app = RedBroker("redis://nowhere.invalid:1")

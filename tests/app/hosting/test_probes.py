@@ -286,10 +286,12 @@ socket.create_server(("127.0.0.1", port)).close()
 """
 
 
+@pytest.mark.slow
 def test_a_child_process_does_not_keep_the_port(valkey: Server) -> None:
     run_program(FORKS, valkey.url, str(free_port()), python=WARM)
 
 
+@pytest.mark.slow
 def test_an_app_whose_state_fills_redis_is_alive_but_not_ready_until_it_has_room(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

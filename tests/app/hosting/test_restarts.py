@@ -23,6 +23,8 @@ from tests.support.apps import instance_of
 from tests.support.reading import append, committed, orders
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def errors(caplog: pytest.LogCaptureFixture) -> list[str]:
     return [each.getMessage() for each in caplog.records if each.levelname == "ERROR" and each.exc_info]

@@ -35,7 +35,7 @@ from tests.support.truncation import save_log, truncate_log
 from tests.support.virtual_redis import block_loop
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 REPORTED_WITHIN_S = 18
 """The limit of a step, the time until an idle partition is read again, and two observations."""

@@ -20,6 +20,9 @@ from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.jobs.redis_store import RedisStore
 from tests.support.repetitions import seeds
 
+pytestmark = pytest.mark.slow
+
+
 LOCK_S = 60
 LIMITS = ShareLimits(lock_ms=LOCK_S * 1000, attempts_max=1_000, one_by_one=True)
 VALUE = 1

@@ -19,6 +19,9 @@ from redbroker.engine.shares.shares import Acknowledgement, ShareLimits
 from redbroker.jobs.repeated import call_with_retries
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 SOON_S = 8.0
 
 

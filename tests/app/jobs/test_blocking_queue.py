@@ -60,6 +60,7 @@ numbers.blocking.send(11)
 """
 
 
+@pytest.mark.slow
 def test_a_program_sends_jobs_also_after_a_fork(valkey: Server) -> None:
     run_program(PROGRAM, valkey.url, python=WARM)
     assert sorted(map(int, command("consume", "numbers", "--storage", valkey.url).lines)) == [*range(12)]

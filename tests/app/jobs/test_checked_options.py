@@ -25,6 +25,9 @@ from tests.support.repetitions import seeds
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 RUNS = "runs"
 WAITS = "waits"
 EVERY_SECOND = "* * * * * *"

@@ -22,7 +22,7 @@ from tests.support.reading import reader
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def abandon_three_jobs(url: str) -> RedBroker:

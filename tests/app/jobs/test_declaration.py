@@ -10,6 +10,7 @@ from redbroker import Job, RedBroker, Retry
 from tests.support.servers import Server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_stacked", [True, False])
 async def test_a_job_has_the_defaults_of_its_queue_and_the_options_of_its_sender(is_stacked: bool) -> None:
     app = RedBroker()

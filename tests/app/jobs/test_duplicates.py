@@ -12,6 +12,9 @@ from redbroker.jobs.redis_store import RedisStore
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 WARNING = "a job of title was not stored, because a job of size had its unique key"
 
 

@@ -13,7 +13,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from tests.app.jobs.sets.test_job_set import LONG_AGO, Scanner
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def abandon_job_after_its_result(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -79,6 +79,7 @@ async def test_it_gets_the_job_the_arguments_as_sent_and_the_last_error() -> Non
         assert (which, arguments) == ("default", None)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("through_worker", [False, True])
 @pytest.mark.parametrize("fault", ["raises", "exits", "hangs"])
@@ -170,6 +171,7 @@ async def test_it_is_called_for_jobs_that_redis_has_given_up(valkey: Server) -> 
     assert numbers == [0, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("crashing", "errors"),
     [

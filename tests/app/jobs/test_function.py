@@ -17,6 +17,8 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
 
 def causes(letters: list[Any]) -> list[str]:
     return [dict(each.headers)["redbroker-cause"].decode() for each in letters]
@@ -190,7 +192,6 @@ app.run()
 """
 
 
-@pytest.mark.system
 async def test_a_job_that_kills_its_process_has_only_the_attempts_of_its_function(valkey: Server) -> None:
     app = RedBroker(valkey.url)
     killed = 0

@@ -25,6 +25,9 @@ from tests.support.repetitions import seeds
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 RESUME_S = 20
 """No job runs before this time. All times of the model are seconds since the test began."""
 BACKOFF_S = 2

@@ -26,6 +26,9 @@ from tests.support.postgres import Postgres
 from tests.support.servers import Server, free_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 RETRY = Retry(attempts=3, outage_on=(ConnectionError,))
 RESUME_S = 5.0
 KINDS = pytest.mark.parametrize("kind", ["worker", "functions"])

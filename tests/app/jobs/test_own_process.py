@@ -29,6 +29,9 @@ from tests.support.servers import Server, free_port
 from tests.support.waiting import ATTEMPTS, until
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
+
 QUICKLY = Retry(attempts=3, backoff_s=0.001)
 
 

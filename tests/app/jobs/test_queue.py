@@ -26,6 +26,8 @@ from tests.support.apps import host_of
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Email:

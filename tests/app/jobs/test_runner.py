@@ -40,6 +40,9 @@ from tests.support.virtual_redis import block_loop
 from tests.support.waiting import stalls, until
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[3]
 
 
@@ -479,7 +482,6 @@ def lock_ends(valkey: Server) -> dict[int, float]:
 
 
 @pytest.mark.long
-@pytest.mark.system
 @pytest.mark.usefixtures("new_python")
 async def test_jobs_of_killed_processes_run_again_after_their_lock(valkey: Server) -> None:
     """No job is lost, and none runs twice but after its lock has ended."""
@@ -549,7 +551,6 @@ async def test_if_a_process_is_killed_the_others_continue_in_all_partitions(valk
             assert service.last_began_s[number] >= earliest_s, "no job runs again before its lock or the grace ends"
 
 
-@pytest.mark.system
 async def test_after_sigterm_running_jobs_finish_and_the_others_are_returned_uncounted(valkey: Server) -> None:
     service = Service(valkey.url, concurrency=100)
     async with worker_process(valkey.url, drain_s=2) as worker, RedBroker(valkey.url) as sender:
@@ -568,7 +569,6 @@ async def test_after_sigterm_running_jobs_finish_and_the_others_are_returned_unc
         assert sorted(service.began) == [(number, 1) for number in numbers[3:]]
 
 
-@pytest.mark.system
 async def test_only_the_job_that_kills_its_process_becomes_a_dead_letter(valkey: Server) -> None:
     others = [*range(1000, 1020)]  # each takes half a second, so some die with the process
     ended = list[int]()

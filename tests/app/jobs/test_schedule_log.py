@@ -8,6 +8,8 @@ from django import conf
 
 from redbroker import RedBroker
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("django_zone", "options", "next_time", "warns"),

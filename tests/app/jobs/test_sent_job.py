@@ -25,6 +25,8 @@ from tests.support.failures import configured
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Report:

@@ -17,6 +17,7 @@ from tests.support.waiting import until
 ONCE = Retry(attempts=1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("member_queue", "final_queue"), ["aa", "ab", "ba"])
 async def test_creators_wait_for_members_with_a_key_limit(valkey: Server, member_queue: str, final_queue: str) -> None:
     app = RedBroker(valkey.url)
@@ -65,6 +66,7 @@ async def test_a_function_waits_for_members_that_call_itself(valkey: Server) -> 
         assert await (await count.send(2)).result() == 5
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 async def test_the_final_job_waits_for_on_failure_and_for_what_that_adds() -> None:
     scanner = Scanner()
@@ -147,6 +149,7 @@ async def test_a_malformed_member_holds_up_only_its_own_set(valkey: Server, capl
         await until(lambda: broken.id in caplog.text)
 
 
+@pytest.mark.slow
 async def test_a_set_that_does_not_fit_into_redis_can_be_cancelled(
     valkey: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,6 +22,9 @@ from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.signature import Signature, UnknownCall
 from redbroker.jobs.records import parse_function_name
 
+pytestmark = pytest.mark.slow
+
+
 if TYPE_CHECKING:
     from collections import OrderedDict as OnlyForCheckers
 

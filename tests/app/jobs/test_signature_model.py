@@ -13,6 +13,8 @@ import pytest
 from redbroker import Job, RedBroker, Retry
 from redbroker.app.jobs.signature import Signature, UnknownCall
 
+pytestmark = pytest.mark.slow
+
 
 class Session:
     """JSON cannot store it."""

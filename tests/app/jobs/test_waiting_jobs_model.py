@@ -14,6 +14,8 @@ from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 class Index:
     """An app whose jobs run one at a time, each until the test puts its outcome into `outcomes`."""

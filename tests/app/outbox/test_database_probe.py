@@ -21,6 +21,9 @@ from tests.support.servers import Server, free_port
 from tests.support.tools import missing
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 INVOICES = "SELECT number FROM invoices ORDER BY id"
 KILL = "SELECT pg_terminate_backend(pg_backend_pid()), pg_sleep(5)"
 each_driver = pytest.mark.parametrize("driver", ["psycopg", "asyncpg"])

@@ -151,6 +151,7 @@ def test_the_list_says_that_failed_events_are_retried(install: Install, events: 
     assert "3 waiting, 1 of them after an error (a running app retries these)" in command("outbox", "list", APP).out
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", ["asyncapi", "outbox list", "outbox retry --format json"])
 def test_a_closed_pipe_is_no_error(engine: sa.Engine, tmp_path: Path, words: str) -> None:
     (tmp_path / "outbox_shop.py").write_text(

@@ -16,6 +16,9 @@ from redbroker import (
 from tests.support.outbox_service import METADATA, column, django_database
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
+
 DJANGO = """
 import django, json, sys
 from django.conf import settings

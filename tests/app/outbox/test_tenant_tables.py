@@ -17,6 +17,9 @@ from tests.support.outbox_tenants import create_tables, start_relay
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 TENANT = contextvars.ContextVar[str]("tenant")
 SCHEMAS = ("public", "acme", "zenith")
 HOOKS = ("before_cursor_execute", "checkout", "after_begin")

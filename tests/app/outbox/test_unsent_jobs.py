@@ -20,6 +20,8 @@ from tests.support.outbox_service import METADATA, column
 from tests.support.repetitions import seeds
 from tests.support.servers import Server, wait_until
 
+pytestmark = pytest.mark.slow
+
 
 class Shop:
     """An app with one job function. In `app.test()`, its relay sends only while the test waits."""

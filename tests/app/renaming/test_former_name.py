@@ -31,6 +31,9 @@ from tests.support.servers import Server
 from tests.support.teams import Teams, running_teams
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 BACKOFF_S = 8
 ATTEMPTS = 3
 

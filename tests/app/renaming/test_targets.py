@@ -18,6 +18,7 @@ def teams(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Teams]:
         yield teams
 
 
+@pytest.mark.slow
 def test_retries_reach_a_running_service_that_may_only_read_its_own_prefix(teams: Teams) -> None:
     prepare(teams, "b.live", "live")
     succeed(teams.redis, "acl add alice -o read --topic b.live")
@@ -28,6 +29,7 @@ def test_retries_reach_a_running_service_that_may_only_read_its_own_prefix(teams
         service.wait_for_calls(5)
 
 
+@pytest.mark.slow
 def test_records_wait_for_a_stopped_service_where_its_login_may_read(teams: Teams) -> None:
     prepare(teams, "b.later", "later")
     succeed(teams.redis, "acl add alice -o read --topic b.later")

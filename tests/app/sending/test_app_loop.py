@@ -27,6 +27,9 @@ from tests.support.servers import Server, free_port, wait_until
 from tests.support.waiting import ATTEMPTS, at_best_within, until
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
+
 ROOT = Path(__file__).parents[3]
 
 

@@ -17,6 +17,9 @@ from redbroker import RedBroker, Retry
 from redbroker.client.connection import Connection
 from tests.support.reading import orders, reader, values
 
+pytestmark = pytest.mark.slow
+
+
 TWICE = Retry(attempts=2, backoff_s=10)
 
 

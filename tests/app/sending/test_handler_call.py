@@ -22,6 +22,9 @@ from tests.support.apps import host_of, instance_of
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 APP = RedBroker()
 ORDERS = APP.topic("orders", key=str, value=str, partitions=1)
 INVOICES = APP.topic("invoices", key=str, value=str, partitions=1)

@@ -375,7 +375,6 @@ app.run()
 
 
 @pytest.mark.long
-@pytest.mark.system
 async def test_every_record_has_one_result_despite_poison_and_killed_processes(valkey: Server) -> None:
     count = 400
     processes = list[subprocess.Popen[bytes]]()

@@ -164,6 +164,7 @@ def lose_replies(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
     monkeypatch.setattr(RedisStore, name, call)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["redis", "worker", "earlier worker", "lost replies"])
 async def test_jobs_that_are_sent_at_once_run_as_if_each_were_sent_alone(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, path: str
@@ -178,6 +179,7 @@ async def test_jobs_that_are_sent_at_once_run_as_if_each_were_sent_alone(
     await check_drawn_sends(valkey.url)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["redis", "worker", "changed partitions"])
 async def test_jobs_with_one_due_time_keep_their_order(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, path: str
@@ -268,10 +270,12 @@ async def test_a_send_that_is_cancelled_before_its_call_leaves_no_status(valkey:
         assert (await queue.send(1, unique="key")).is_new
 
 
+@pytest.mark.slow
 async def test_jobs_that_are_sent_at_once_run_on_a_cluster(cluster: Cluster) -> None:
     await check_drawn_sends(cluster.url)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("through_worker", [False, True])
 @pytest.mark.parametrize("options", [{"result": True}, {"delay": 60}, {"result": True, "delay": 60}])
 async def test_many_jobs_need_few_script_calls(

@@ -18,6 +18,8 @@ from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def test_is_settled_raises_the_cause_if_the_streams_stop_meanwhile(
     valkey: Server, monkeypatch: pytest.MonkeyPatch

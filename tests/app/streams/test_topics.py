@@ -12,6 +12,8 @@ from redbroker.streams.run import query
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("existing", ["clicks", "users"])
 async def test_a_missing_topic_gets_the_partitions_of_the_one_that_it_is_joined_with(

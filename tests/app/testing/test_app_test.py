@@ -23,6 +23,8 @@ from redbroker.engine.shares.shares import SharePartition
 from redbroker.schemas.avro import Avro
 from tests.support.repetitions import quick_and_long
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Order:

@@ -10,6 +10,8 @@ import pytest
 
 from redbroker import RedBroker, Retry
 
+pytestmark = pytest.mark.slow
+
 
 def test_jobs_wait_for_the_test_and_plain_functions_run_in_its_thread() -> None:
     app = RedBroker()

@@ -9,6 +9,9 @@ import pytest
 
 from redbroker import Context, RedBroker, Retry
 
+pytestmark = pytest.mark.slow
+
+
 freezegun = pytest.importorskip("freezegun")
 FROZEN = datetime.date(2026, 3, 1)
 

@@ -12,6 +12,8 @@ from tests.support.engines import engine_on
 from tests.support.kafka_brokers import PROPERTIES, kafka_brokers
 from tests.support.tools import fetched
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def master():

@@ -16,6 +16,9 @@ from tests.support.engines import engine_on, records_in
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 DAY_MS = 86_400_000
 FOR_OTHERS = {"log.retention.ms": "1", "log.retention.bytes": "1", "log.cleanup.policy": "compact,delete"}
 WORK = ["jobs", "jobs.high", "jobs.low", "orders.billing.retry-1", "shop-repartition-1"]

@@ -82,6 +82,7 @@ async def test_a_batch_handler_gets_no_guessed_event(has_schema: bool) -> None:
     assert handled == [Refunded(8)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("value_type", "fields", "dlq", "count"),
     [

@@ -64,6 +64,7 @@ async def test_blocking_sends_store_their_bytes(valkey: Server) -> None:
     assert (found.key, found.value) == (b"\0\0\0\0\0\0\0\7", b"\1\2")
 
 
+@pytest.mark.slow
 async def test_a_table_is_joined_with_keys_that_have_other_bytes() -> None:
     app = RedBroker(application_id="map")
     app.topic("places", partitions=4, **POINTS)

@@ -16,6 +16,9 @@ from tests.support.schemas import ORDER, HttpRegistry, Order, avro_bytes, http_r
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 ENCRYPTED = {"domainRules": [{"name": "secret", "kind": "TRANSFORM", "mode": "WRITEREAD", "type": "ENCRYPT"}]}
 
 

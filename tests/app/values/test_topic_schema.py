@@ -66,6 +66,7 @@ def collect(app: RedBroker, topic: str) -> list[Any]:
     return found
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schema", SCHEMAS, ids=lambda each: type(each).__name__)
 async def test_handlers_results_and_retries_use_the_schemas(schema: Any) -> None:
     app = RedBroker(schema_registry_url="http://127.0.0.1:1")  # a test does not use it
@@ -247,6 +248,7 @@ def outage(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Registry, "run_in_thread", run_late)
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.usefixtures("outage")
 @pytest.mark.parametrize("way", ["to", "exactly_once", "send", "ctx"])
@@ -283,7 +285,7 @@ async def test_the_time_limit_of_a_synchronous_handler_stops_during_the_wait(
 
 
 @pytest.mark.long
-@pytest.mark.real_time("without the wait for a real registry, the handler must end within 0.5 s")
+@pytest.mark.flaky(reruns=1, reason="without the wait for a real registry, the handler must end within 0.5 s")
 @pytest.mark.parametrize("way", ["to", "exactly_once", "send", "ctx", "blocking"])
 async def test_a_handler_that_sends_waits_for_a_real_registry(valkey: Server, registry: HttpRegistry, way: str) -> None:
     app = app_of(valkey, registry, max_block_ms=200)
@@ -386,6 +388,7 @@ async def test_a_schema_can_be_looked_up_under_another_subject(monkeypatch: pyte
 # --- streams ---------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("schema", SCHEMAS, ids=lambda each: type(each).__name__)
 async def test_streams_and_tables_use_the_schemas(schema: Any) -> None:
     app = RedBroker(application_id="shop")
@@ -480,6 +483,7 @@ for each in (Avro, Protobuf, JsonSchema):
 """
 
 
+@pytest.mark.slow
 def test_only_schemas_need_the_extra_and_name_it() -> None:
     done = subprocess.run([sys.executable, "-c", WITHOUT_THE_EXTRA], capture_output=True, text=True, check=False)
     assert done.stdout.count('Fix: run `pip install ".[schemas]"` in your clone') == 3, done.stderr

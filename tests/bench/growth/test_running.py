@@ -13,6 +13,8 @@ from bench.growth.rows import THINGS, Row, Thing
 from bench.growth.stage import Stage, a_stage
 from bench.runs import Sample
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     "name", [name if name == "topics" else pytest.param(name, marks=pytest.mark.long) for name in THINGS]

@@ -12,6 +12,9 @@ from redbroker.broker.api.alter_client_quotas import API
 from redbroker.security.quotas import CONNECTIONS, CONSUMER_BYTES, PRODUCER_BYTES, QuotaEntity, unpack_quotas
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
+
 Entry, Entity, Op = (API.request.struct(f"entries{name}") for name in ("", ".entity", ".ops"))
 ALICE = {"user": "alice"}
 SET = (PRODUCER_BYTES, 1000.0, False)

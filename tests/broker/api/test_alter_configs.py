@@ -13,6 +13,9 @@ from redbroker.broker.api.alter_configs import API
 from redbroker.engine.keys import MetaKeys
 from tests.support.worker import DirectWorker, only
 
+pytestmark = pytest.mark.slow
+
+
 RESOURCE = API.request.struct("resources")
 ENTRY = API.request.struct("resources.configs")
 TOPIC = 2

@@ -5,10 +5,15 @@ from __future__ import annotations
 from itertools import permutations
 from typing import Any
 
+import pytest
+
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import metadata
 from redbroker.broker.api.alter_partition_reassignments import API, MESSAGES_MAX
 from tests.support.worker import DirectWorker, only
+
+pytestmark = pytest.mark.slow
+
 
 Wanted = API.request.struct("topics.partitions")
 

@@ -16,6 +16,8 @@ from redbroker.security.permissions import Permission
 from tests.support.queue_calls import Team
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def shop(worker: DirectWorker) -> Team:

@@ -11,6 +11,9 @@ from redbroker.broker.api.create_topics import API
 from tests.broker.api.calls import codes
 from tests.support.worker import DirectWorker, only
 
+pytestmark = pytest.mark.slow
+
+
 NEW = API.request.struct("topics")
 CONFIG = API.request.struct("topics.configs")
 ASSIGNMENT = API.request.struct("topics.assignments")

@@ -12,6 +12,8 @@ from redbroker.machines.share_group import ShareHeartbeat
 from tests.support.memberships import joined
 from tests.support.worker import DirectWorker, only
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("version", range(4))
 async def test_each_group_has_its_own_error(worker: DirectWorker, version: int) -> None:

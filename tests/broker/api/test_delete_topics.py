@@ -11,6 +11,9 @@ from redbroker.broker.api.delete_topics import API
 from tests.broker.api.calls import codes, quick_at_both_ends
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
+
 WANTED = API.request.struct("topics")
 
 

@@ -13,6 +13,9 @@ from tests.broker.api.calls import quick_at_both_ends
 from tests.support.errors import error_of
 from tests.support.worker import DirectWorker, only
 
+pytestmark = pytest.mark.slow
+
+
 RESOURCE = API.request.struct("resources")
 TOPIC = 2
 BROKER = 4

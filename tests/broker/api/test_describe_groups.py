@@ -9,6 +9,8 @@ from redbroker.broker.api.describe_groups import API
 from tests.support.memberships import Membership, joined
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("version", range(7))
 async def test_every_worker_describes_the_members_of_a_stable_group(workers: list[DirectWorker], version: int) -> None:

@@ -12,6 +12,8 @@ from tests.support.memberships import joined
 from tests.support.transactions import TransactionalProducer
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
 
 async def three_groups(worker: DirectWorker) -> None:
     """Create three groups: `active` is stable, `idle` has no members, `simple` has only offsets."""

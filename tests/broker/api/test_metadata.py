@@ -21,6 +21,9 @@ from tests.broker.api.calls import quick_at_both_ends
 from tests.support.servers import Server
 from tests.support.worker import DirectWorker, only, request_frame, response_of
 
+pytestmark = pytest.mark.slow
+
+
 Asked = API.request.struct("topics")
 VERSIONS = range(API.low, API.high + 1)
 

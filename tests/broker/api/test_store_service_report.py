@@ -13,6 +13,8 @@ from redbroker.engine.shares import activity
 from tests.support.queue_calls import Team
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
 
 async def store(team: Team, *flows: Flow, report_id: str = "1", text: bytes | None = None) -> ErrorCode:
     if text is None:

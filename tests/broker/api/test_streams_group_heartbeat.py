@@ -20,6 +20,9 @@ from redbroker.security.permissions import Permission
 from tests.support.streams_groups import Changelog, Subtopology, Topology, joining
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
+
 COUNT = Subtopology("0", ["clicks"], state_changelog_topics=[Changelog("counts-changelog")])
 Offset = API.request.struct("task_offsets")
 Tag = API.request.struct("client_tags")

@@ -14,6 +14,8 @@ from tests.support.queue_calls import ID, Team
 from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def shop(worker: DirectWorker) -> Team:

@@ -31,6 +31,8 @@ from tests.support.raw import (
 )
 from tests.support.waiting import ATTEMPTS, stalls, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def anyio_backend(either_loop: Any) -> Any:

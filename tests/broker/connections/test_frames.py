@@ -11,6 +11,9 @@ from hypothesis import strategies as st
 
 from redbroker.broker.connections.frames import FIRST_BYTES, GROWTH, FrameReader
 
+pytestmark = pytest.mark.slow
+
+
 FRAME_BYTES_MAX = 1 << 24
 
 

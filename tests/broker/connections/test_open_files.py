@@ -6,6 +6,9 @@ import pytest
 
 from tests.support.programs import run_program
 
+pytestmark = pytest.mark.slow
+
+
 PROGRAM = """
 from resource import RLIMIT_NOFILE, getrlimit, setrlimit
 from redbroker.broker.connections.open_files import raise_open_files_limit

@@ -28,6 +28,9 @@ from tests.support.certificates import Authority, Certificate
 from tests.support.raw import API_VERSIONS, Client, serving_raw, trusting
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 LISTENER = "public=ssl://127.0.0.1:0"
 
 

@@ -45,6 +45,7 @@ def is_throttled(server: Server, user: str) -> bool:
     return server.broker.quotas.throttle_if_exceeded(CONSUMER_BYTES, PageClient(Session("127.0.0.1", f"User:{user}")))
 
 
+@pytest.mark.slow
 async def test_a_page_ends_early_and_uses_the_quota_of_its_user(site: Site) -> None:
     server, client = site
     assert (await client.get("/topics", auth=ANN)).status_code == 200

@@ -28,6 +28,9 @@ from tests.support.certificates import Authority
 from tests.support.raw import serving_raw
 from tests.support.waiting import at_best_within, until
 
+pytestmark = pytest.mark.slow
+
+
 # ruff: noqa: ASYNC240  the files are small
 
 TOKEN = "0123456789abcdef"

@@ -44,6 +44,7 @@ def test_text_that_looks_like_a_link_stays() -> None:
     assert add_prefix_to_links(page, request("/", "/a")) == page.replace('href="/', 'href="/a/')
 
 
+@pytest.mark.slow
 def test_all_links_and_redirects_lead_through_the_proxy(valkey: Server) -> None:
     def check(site: Site, path: str) -> None:
         response = site.get(path, headers={"X-Forwarded-Prefix": "/a"})

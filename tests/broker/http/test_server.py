@@ -155,6 +155,7 @@ async def test_http_tls_without_a_certificate_is_rejected() -> None:
             pass
 
 
+@pytest.mark.slow
 def test_a_worker_without_http_port_does_not_import_http() -> None:
     code = (
         "import sys, redbroker.broker.server, redbroker.broker.api as a; a.load_apis();"

@@ -28,6 +28,9 @@ from tests.support.tokens import AUDIENCE, NAME, Issuer
 from tests.support.waiting import at_best_within, until
 from tests.support.worker import a_batch
 
+pytestmark = pytest.mark.slow
+
+
 WantedTopic, Wanted = (fetch.API.request.struct(name) for name in ("topics", "topics.partitions"))
 Data, Part = (produce.API.request.struct(name) for name in ("topic_data", "topic_data.partition_data"))
 ALL = ["SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN"]

@@ -21,6 +21,9 @@ from redbroker.settings.config import Settings
 from tests.support.logins import PASSWORD, scram_final
 from tests.support.raw import RawSecurity
 
+pytestmark = pytest.mark.slow
+
+
 SCRAM = "SCRAM-SHA-256"
 PLAIN = "PLAIN"
 FIRST = "first message"

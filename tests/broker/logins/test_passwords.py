@@ -6,9 +6,12 @@ import asyncio
 import time
 
 import anyio
+import pytest
 
 from redbroker.broker.logins.passwords import FAILURE_S, PasswordChecks
 from tests.support.waiting import at_best_within
+
+pytestmark = pytest.mark.slow
 
 
 def wrong() -> bool:

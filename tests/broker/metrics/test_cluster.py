@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import pytest
+
 from redbroker import RedBroker
 from redbroker.broker.server import Server as Worker
 from redbroker.engine.janitor.compaction import Compaction
@@ -16,6 +18,9 @@ from tests.broker.metrics.test_exporter import labels, scraped, workers
 from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, copy
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
 
 BATCH = build_batch([Record(offset, 1_000, b"key", bytes(1_000), []) for offset in range(2)])
 TEN_BATCHES = (20, 10 * len(BATCH))

@@ -38,6 +38,9 @@ from tests.support.streams_members import join_streams
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import at_best_within, until
 
+pytestmark = pytest.mark.slow
+
+
 Samples = dict[str, dict[frozenset[tuple[str, str]], float]]
 ODD = 'odd "group"\n\\'
 
@@ -291,8 +294,7 @@ async def test_a_scrape_of_a_thousand_partitions_and_a_hundred_groups_costs_litt
 
 
 @pytest.mark.long
-@pytest.mark.system
-@pytest.mark.real_time("a scrape takes several times as long on a busy machine")
+@pytest.mark.flaky(reruns=1, reason="a scrape takes several times as long on a busy machine")
 async def test_a_thousand_partitions_and_a_hundred_groups_are_scraped_in_time(valkey: Server) -> None:
     async with workers(valkey.url, 1) as served:
         await fill_large_cluster(served[0].engine)

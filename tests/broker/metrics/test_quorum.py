@@ -11,6 +11,9 @@ from tests.broker.metrics.test_exporter import Samples, fill, labels, scraped, w
 from tests.support.quorum import Quorum
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 KAFKA = ("replicamanager_underreplicatedpartitions", "replicamanager_underminisrpartitioncount")
 
 

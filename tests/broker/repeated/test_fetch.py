@@ -34,6 +34,9 @@ from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
 from tests.support.worker import a_batch, request_frame, response_of
 
+pytestmark = pytest.mark.slow
+
+
 API = fetch.API
 Wanted = API.request.struct("topics")
 Part = API.request.struct("topics.partitions")

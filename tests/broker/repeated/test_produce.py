@@ -27,6 +27,9 @@ from tests.support.repetitions import in_long
 from tests.support.tools import need_compiled
 from tests.support.worker import a_batch, only, request_frame, response_of
 
+pytestmark = pytest.mark.slow
+
+
 need_compiled(compiled)
 
 API = produce.API

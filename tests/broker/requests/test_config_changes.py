@@ -17,6 +17,9 @@ from redbroker.wire.records import Record, build_batch, read_header
 from tests.support.queue_calls import Team
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
+
 QUEUE = "shop.jobs"
 
 

@@ -15,6 +15,9 @@ from redbroker.security.permissions import Permission
 from tests.support.queue_calls import ID, Team
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
+
 DELIVERY = JobDelivery("shop.jobs", partition=0, offset=0, digest="ab", member="ann", attempt=1)
 
 

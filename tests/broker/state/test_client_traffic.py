@@ -15,7 +15,7 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.groups.service_reports import Flow, ServiceReport, load_reports
 from redbroker.settings.config import Settings
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @pytest.fixture

@@ -6,6 +6,7 @@ import time
 from typing import Any
 
 import anyio
+import pytest
 from anyio import to_thread
 
 from redbroker.base.errors import ErrorCode
@@ -16,6 +17,9 @@ from tests.support.quorum import Quorum
 from tests.support.servers import Server
 from tests.support.waiting import at_best_within
 from tests.support.worker import DirectWorker, a_batch, only
+
+pytestmark = pytest.mark.slow
+
 
 TIMEOUT_S = 10
 

@@ -245,7 +245,6 @@ async def test_reading_from_a_cluster(cluster: Cluster) -> None:
             assert sorted(await values(consumer, 6)) == [b"%d" % number for number in range(6)]
 
 
-@pytest.mark.system
 async def test_a_redis_restart_loses_and_repeats_no_records() -> None:
     with Server("--appendonly", "yes", "--appendfsync", "always") as server:
         async with Connection(server.unix_url) as connection:
@@ -264,7 +263,6 @@ async def test_a_redis_restart_loses_and_repeats_no_records() -> None:
                 assert committed is not None and committed.offset == 2
 
 
-@pytest.mark.system
 async def test_close_timeout_ms_applies_if_redis_does_not_respond() -> None:
     with Server() as server:
         async with Connection(server.unix_url, storage_timeout_ms=1_000) as connection:
@@ -276,7 +274,6 @@ async def test_close_timeout_ms_applies_if_redis_does_not_respond() -> None:
             server.cont()
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("reset", ["earliest", "none"])
 async def test_a_truncated_log_raises_or_reading_continues_there(reset: str, caplog: pytest.LogCaptureFixture) -> None:
     with Server() as server:

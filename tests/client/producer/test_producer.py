@@ -313,7 +313,6 @@ def test_a_wrong_setting_raises_in_the_constructor() -> None:
 # --- Redis fails ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.system
 async def test_after_redis_hung_each_record_is_stored_once() -> None:
     with Server() as server:
         async with Producer(server.unix_url, batch_bytes=500, retry_backoff_ms=20) as producer:
@@ -338,7 +337,6 @@ def fail_over(cluster: Any, slot: int) -> None:
     cluster.heal()
 
 
-@pytest.mark.system
 async def test_after_a_failover_each_record_is_stored_once(cluster: Any) -> None:
 
     async with Producer(cluster.url, batch_bytes=2_000, num_partitions=3, storage_timeout_ms=1_000) as producer:

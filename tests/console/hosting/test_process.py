@@ -24,6 +24,9 @@ from tests.support.tools import need
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
+
 START_S = 90
 """A busy machine needs long for the first page."""
 

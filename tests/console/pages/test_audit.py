@@ -26,6 +26,9 @@ from tests.support.logins import PASSWORD, login_client, set_password
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 NOON_MS = 1_769_860_800_000
 """2026-01-31 12:00 UTC."""
 

@@ -27,6 +27,9 @@ from tests.console.text_browser import TextBrowser
 from tests.support.console import Site, allow, as_alice
 from tests.support.servers import wait_until
 
+pytestmark = pytest.mark.slow
+
+
 CAUSES = ("ValueError: There is no address for order {}", "KeyError: 'customer'")
 
 CORRECTED_HEADERS = {"trace": b"abc", "rb-corrected-from": b"orders/0/7/1700000000000"}

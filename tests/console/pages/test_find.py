@@ -52,6 +52,7 @@ def test_the_only_match_opens_at_once(site: Site, tab: Any) -> None:
     assert tab.locator("h1").inner_text() == "a&b <i>"
 
 
+@pytest.mark.slow
 def test_people_open_a_topic_without_a_mouse(site: Site, tab: Any) -> None:
     site.run(fill)
     tab.goto("/")

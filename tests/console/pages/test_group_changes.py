@@ -78,6 +78,7 @@ MOVES = [
 """Moves one after another: the choice, the preview, and the new offsets."""
 
 
+@pytest.mark.slow
 def test_what_the_preview_shows_is_committed(site: Site) -> None:
     for chosen, sentence, offsets in MOVES:
         path = f"/group/seek?name=billing&{chosen}"

@@ -77,6 +77,7 @@ def test_a_deletion_loses_only_the_retries_that_its_page_has_shown(site: Site) -
     assert site.get(f"/topics/{RETRIES}").status_code == 404
 
 
+@pytest.mark.slow
 def test_a_user_renames_only_a_group_whose_topics_they_see(guarded: Site) -> None:
     path = "/group/rename?name=billing&to=bills"
 

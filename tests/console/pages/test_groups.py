@@ -21,6 +21,8 @@ from tests.support.retry_topics import fill_retry_topics
 from tests.support.servers import wait_until
 from tests.support.streams_members import join_streams
 
+pytestmark = pytest.mark.slow
+
 
 async def fill(connection: Connection) -> None:
     """Create 20 messages in `orders`, and the groups `billing` (8 read) and `<b>ship/é&` (all read)."""

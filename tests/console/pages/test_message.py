@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from redbroker import Admin, Connection, Producer
 from redbroker.base.types import TopicPartition
 from tests.support.console import Site
 from tests.support.transactions import begun
+
+pytestmark = pytest.mark.slow
 
 
 async def fill(connection: Connection) -> None:

@@ -159,6 +159,7 @@ def wait_for_cells(tab: Any, offset: int, expected: list[str]) -> None:
     wait_until(lambda: cells.all_text_contents() == expected)
 
 
+@pytest.mark.slow
 def test_a_person_chooses_columns_and_they_stay(site: Site, tab: Any) -> None:
     events = build_events(70)
     flight_names = [json.loads(event)["data"]["flight"] for event in events]
@@ -190,6 +191,7 @@ def test_a_person_chooses_columns_and_they_stay(site: Site, tab: Any) -> None:
     assert read_cells(site.get(tab.url.removeprefix(site.url)).text) == {65: [flight_names[65], "1"]}
 
 
+@pytest.mark.slow
 def test_a_live_view_keeps_its_opened_row_and_columns_and_needs_no_mouse(site: Site, tab: Any) -> None:
     send(site, [b'{"id": 0, "items": [{"sku": "tea"}, {"sku": "cup"}]}'])
     tab.goto("/topics/orders?live=1")
@@ -228,6 +230,7 @@ def test_an_opened_row_outlasts_the_rows_that_a_live_view_drops(site: Site, tab:
     wait_until(lambda: tab.locator("td.numeric").count() == tab.locator("[data-message]").count() == 501)
 
 
+@pytest.mark.slow
 def test_the_page_requests_the_fields_of_large_values_a_few_at_a_time(
     site: Site, tab: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -239,6 +242,7 @@ def test_the_page_requests_the_fields_of_large_values_a_few_at_a_time(
     wait_until(lambda: tab.locator("td.numeric").all_text_contents() == list("6543210"))
 
 
+@pytest.mark.slow
 def test_names_and_values_stay_text_and_fit_a_phone(site: Site, tab: Any) -> None:
     name = HOSTILE.partition("{{")[0]
     values = [*VALUES, json.dumps({name: {"a": HOSTILE}}).encode()]

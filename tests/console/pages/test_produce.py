@@ -79,6 +79,7 @@ def test_a_person_writes_a_message_and_sends_it_again(site: Site, tab: Any) -> N
     assert stored(site, 2, 1) == stored(site, 2, 0)
 
 
+@pytest.mark.slow
 def test_an_impatient_person_sends_a_message_once(site: Site, tab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     clicked_again = threading.Event()
 

@@ -16,6 +16,8 @@ from tests.support.console import Site, allow, as_alice, running_console
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def use(connection: Connection) -> None:
     """Send jobs to a queue without workers, and to one whose job fails."""

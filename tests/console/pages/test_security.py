@@ -51,6 +51,9 @@ from tests.support.raw import trusting
 from tests.support.servers import Server as Valkey
 from tests.support.transactions import TransactionalProducer
 
+pytestmark = pytest.mark.slow
+
+
 ACL = acl("ann", "read", topic="orders")
 TABLES: dict[str, Any] = {
     "users": {make_user_field(Mechanism.SCRAM_SHA_256, "ann"): derive(Mechanism.SCRAM_SHA_256, "old").pack()},

@@ -183,6 +183,7 @@ def test_a_map_that_is_too_large_has_its_tables(site: Site, show: Show) -> None:
     assert "too large to draw" in site.text("/services")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("build", [build_shop, build_company, build_tangle])
 def test_nothing_overlaps_and_each_line_joins_its_boxes(tab: Any, show: Show, build: Callable[[], ServiceMap]) -> None:
     show(build())
@@ -193,6 +194,7 @@ def test_nothing_overlaps_and_each_line_joins_its_boxes(tab: Any, show: Show, bu
         assert tab.locator("#map .scroll").evaluate("(view) => view.scrollWidth <= view.clientWidth")
 
 
+@pytest.mark.slow
 def test_each_part_leads_to_its_page(tab: Any, site: Site, show: Show) -> None:
     site.run(run_shop)
     for title, heading in (
@@ -216,6 +218,7 @@ def test_each_part_leads_to_its_page(tab: Any, site: Site, show: Show) -> None:
     assert tab.locator("#links td.data a").all_inner_texts() == names
 
 
+@pytest.mark.slow
 def test_a_refresh_moves_nothing_but_draws_a_new_service(tab: Any, show: Show) -> None:
     show(build_shop())
     tab.clock.install()
@@ -239,6 +242,7 @@ def test_a_refresh_moves_nothing_but_draws_a_new_service(tab: Any, show: Show) -
     assert tab.evaluate(FAULTS) == []
 
 
+@pytest.mark.slow
 def test_names_stay_text_and_a_phone_shows_the_chosen_service(tab: Any, site: Site, show: Show) -> None:
     outage = {"function": GROUP, "since_ms": 0, "duration_s": 1.0, "reason": GROUP, "members": []}
     show(build_report([writes("orders", "placed"), reads(GROUP, "placed", outage=outage)]))

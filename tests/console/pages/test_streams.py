@@ -20,6 +20,9 @@ from tests.support.servers import Server, wait_until
 from tests.support.shop_streams import leave_waiting, run_shop, shop
 from tests.support.streams import until_settled
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = "/stream?name=shop"
 
 

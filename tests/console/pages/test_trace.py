@@ -25,6 +25,9 @@ from tests.support.console import Site, allow, as_alice, running_console
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 PLACED_MS = 1_790_000_000_000
 TOPIC_COUNT = 14
 """A request with the smallest budget reads four partitions, so these take four requests."""

@@ -140,6 +140,7 @@ def test_a_later_transaction_is_not_aborted(site: Site, caplog: pytest.LogCaptur
     assert "done has no open transaction" in root.get("/transaction/abort?id=done").text
 
 
+@pytest.mark.slow
 def test_a_user_sees_and_aborts_only_what_the_acls_allow(site: Site) -> None:
     ann = Person(site, "ann")
     number = str(state(site).number)

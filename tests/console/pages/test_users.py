@@ -30,6 +30,7 @@ def having_passwords(*names: str) -> dict[str, str]:
     return {make_user_field(Mechanism.SCRAM_SHA_256, name): OLD for name in names}
 
 
+@pytest.mark.slow
 def test_the_forms_create_change_and_delete_a_user(site: Site, caplog: pytest.LogCaptureFixture) -> None:
     store(site, acls=acl("shop", "read", topic="orders") | acl("other", "read", topic="orders"))
     browser = TextBrowser(site, "/access", Person(site).headers)

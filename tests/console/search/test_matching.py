@@ -54,6 +54,7 @@ def test_wrong_words_are_explained() -> None:
         build_pattern("a" * 1001)
 
 
+@pytest.mark.slow
 def test_an_expression_that_would_block_the_console_is_rejected() -> None:
     letters = bytes(random.Random(1).choices(b"ab", k=1_000_000))
     for slow in ("a[ab]{900}c", "[ab]*a[ab]{990}c"):

@@ -31,6 +31,9 @@ from tests.support.notes import noted
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 
+pytestmark = pytest.mark.slow
+
+
 CHANGE_NOTHING = {
     "acl list", "cluster status", "console", "consume", "dev", "dlq list", "dlq show", "doctor", "group describe",
     "group list", "lag", "memory", "mirror status", "queue describe", "queue jobs", "queue list", "quota list", "size",

@@ -20,6 +20,9 @@ from tests.support.servers import Server
 from tests.support.storages import impatient
 from tests.support.unreliable import Unreliable
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = SecurityKeys("rb")
 
 

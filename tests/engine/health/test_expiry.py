@@ -20,6 +20,9 @@ from tests.engine.health.test_pressure import put
 from tests.engine.transactions.test_markers import TransactionalProducer
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 MAY_BE_EVICTED = {
     r"\{(g:.*|meta)\}:activity_.*": ("store_activity.lua", "reports for operators; no job reads them"),
     r"\{.*\}:shares:.*:parked": ("parked_jobs.lua", "the jobs are then due after some minutes, and are parked again"),

@@ -22,6 +22,9 @@ from tests.support.errors import code_of
 from tests.support.failures import paused
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 LIMIT = 24_000_000
 
 

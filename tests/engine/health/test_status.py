@@ -19,6 +19,8 @@ from tests.support.log_transactions import LogWriter, read_committed
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["valkey", *in_long("memory")])
 async def engine(request: pytest.FixtureRequest) -> AsyncIterator[Engine]:

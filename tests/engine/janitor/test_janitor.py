@@ -6,6 +6,8 @@ import asyncio
 import time
 from typing import Any
 
+import pytest
+
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
@@ -123,6 +125,7 @@ async def test_log_memory_returns_the_memory_of_each_partition(valkey: Any) -> N
         assert full > 150_000 > 10_000 > empty > 0
 
 
+@pytest.mark.slow
 async def test_a_master_that_hangs_does_not_stop_the_compaction_of_other_partitions() -> None:
     """It needs less than one timeout. A round also skips a master that is slow for a moment; the next one does not."""
     with a_cluster(3, 0, "--cluster-node-timeout", "60000") as cluster:

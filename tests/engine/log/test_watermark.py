@@ -86,7 +86,6 @@ async def test_records_with_acks_all_can_be_read_at_once(log: Log, topic: Topic)
         assert (len(result.batches), result.high_watermark) == (1, number + 1)
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("committed", [False, True])
 async def test_another_process_reads_to_the_last_acknowledged_record_without_waiting(
     log: Log, topic: Topic, master: Server, monkeypatch: pytest.MonkeyPatch, committed: bool
@@ -224,7 +223,6 @@ async def test_reads_work_if_redis_is_full(topic: Topic, master: Server) -> None
             assert (await followed(other, Read(topic, 0, 0, 1 << 20))).high_watermark == 2
 
 
-@pytest.mark.system
 async def test_appends_are_rejected_soon_after_a_replica_pauses_and_work_when_it_is_back(
     log: Log, topic: Topic, master: Server, replica: Server
 ) -> None:
@@ -489,7 +487,6 @@ async def test_a_high_watermark_that_a_failover_has_lost_is_stored_again(
         await until_stored(master, topic, 3)
 
 
-@pytest.mark.system
 async def test_a_high_watermark_is_stored_on_the_next_master_if_the_first_one_fails(topic: Topic) -> None:
     with a_sentinel() as sentinels:
         async with log_at(sentinels, copies=2) as log:

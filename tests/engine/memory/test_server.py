@@ -23,6 +23,9 @@ from redbroker.settings.config import Settings
 from tests.support.storages import make_script
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 PACKED = struct.pack(">xhHiIq", -2, 65_535, -(2**31), 2**32 - 1, -(2**53))
 REPLIES = {
     "return _VERSION": b"Lua 5.1",

@@ -20,6 +20,9 @@ from redbroker.wire.records import Record, build_batch
 from tests.support.engines import either_engine, read_partition
 from tests.support.errors import code_of, error_of
 
+pytestmark = pytest.mark.slow
+
+
 NOW_MS = 1_800_000_000_000
 FIRST = TopicPartition("orders", 0)
 

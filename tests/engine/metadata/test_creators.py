@@ -52,6 +52,7 @@ async def topic(client: LoginClient, name: str) -> int:
     return int(response.topics[0].error_code)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("create", [group, transactional_id, topic])
 async def test_a_user_who_creates_too_much_does_not_stop_the_others(
     valkey: Any, create: Create, caplog: pytest.LogCaptureFixture

@@ -50,6 +50,7 @@ async def test_many_workers_read_totals_that_include_workers_of_earlier_versions
     assert await storage.call(KEYS.demands, "PTTL", KEYS.demand_totals) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "wanted",
     [

@@ -20,6 +20,9 @@ from tests.support.background import running
 from tests.support.repetitions import seeds
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = MetaKeys("rb")
 SECURITY = SecurityKeys("rb")
 TABLES = ("users", "acls", "quotas")

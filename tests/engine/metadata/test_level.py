@@ -21,6 +21,9 @@ from tests.support.errors import raises_code
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = MetaKeys("rb")
 LATER = LEVEL + 1, "9.8"
 SENTENCE = "The stored data need RedBroker 9.8 or later"

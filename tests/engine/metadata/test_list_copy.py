@@ -12,6 +12,9 @@ from redbroker.engine.metadata import list_copy as module
 from redbroker.engine.metadata.list_copy import ListCopy
 from redbroker.settings.config import Settings
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = MetaKeys("rb")
 
 

@@ -8,6 +8,8 @@ from hypothesis import strategies as st
 
 from redbroker.engine.metadata.rendezvous import Rendezvous, Worker
 
+pytestmark = pytest.mark.slow
+
 
 def rendezvous(node_ids: set[int]) -> Rendezvous:
     return Rendezvous(Worker(node_id, "h", node_id) for node_id in node_ids)

@@ -18,6 +18,8 @@ from redbroker.settings.config import Settings
 from tests.support.errors import raises_code
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def settings(valkey: Any) -> Settings:

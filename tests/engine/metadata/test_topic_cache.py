@@ -22,6 +22,9 @@ from tests.engine.metadata.test_topics import KEYS, TIERED, Opened, worker
 from tests.support.errors import error_of
 from tests.support.repetitions import seeds
 
+pytestmark = pytest.mark.slow
+
+
 NAMES = ("a", "b", "c", "d.e", "d_e")
 DATA = (KEYS.topics, KEYS.configs, KEYS.group_configs, KEYS.deleted, KEYS.versions, KEYS.journal)
 AHEAD = 4_000_000_000_000

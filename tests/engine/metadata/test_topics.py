@@ -27,6 +27,9 @@ from tests.support.background import running
 from tests.support.errors import code_of, error_of, raises_code
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = MetaKeys("rb")
 
 

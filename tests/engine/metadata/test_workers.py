@@ -25,6 +25,9 @@ from tests.support.servers import Server
 from tests.support.storages import opened
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 TIMEOUT_MS = 60_000
 KEYS = MetaKeys("rb")
 

@@ -25,6 +25,8 @@ from tests.support.repetitions import in_real_time
 from tests.support.servers import Server, wait_until
 from tests.support.waiting import stalls
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def processes() -> Iterator[list[Voter]]:

@@ -26,6 +26,7 @@ def records(master: Server) -> int:
     return sum(int(master.command("HGET", key, "next")) for key in keys)
 
 
+@pytest.mark.slow
 def test_the_master_changes_under_load_without_loss(quorum: Quorum) -> None:
     async def work() -> tuple[int, float]:
         sent = 0

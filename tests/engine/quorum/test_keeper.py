@@ -34,6 +34,9 @@ from tests.support.transactional_clients import END, ConfluentKafka
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
+
 STATE = b"rb:{failover:0}:state"
 PARTITIONS = 4
 AFTERWARDS = 20

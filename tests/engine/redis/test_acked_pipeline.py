@@ -23,6 +23,8 @@ from tests.support.servers import Server, wait_until
 from tests.support.storages import ONCE, Load, keys_of, opened
 from tests.support.waiting import at_best_within, until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def pair() -> Iterator[tuple[Server, Server]]:

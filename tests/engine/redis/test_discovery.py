@@ -25,6 +25,8 @@ from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, opened
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def test_info_is_parsed_with_any_sections() -> None:
     assert parse_info(b"# Server\r\nredis_version:7.0.15\r\n\r\n# Cluster\r\nnonsense\r\nurl:a:b\r\n") == {

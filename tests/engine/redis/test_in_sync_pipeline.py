@@ -31,6 +31,9 @@ from tests.support.replication_client import replication_client
 from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, opened
 
+pytestmark = pytest.mark.slow
+
+
 STEPS = itertools.count(1)
 
 

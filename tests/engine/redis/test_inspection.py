@@ -46,6 +46,7 @@ async def test_a_replica_without_persistence_is_a_risk():
             assert (unseen.level, "rejects the Redis user" in unseen.sentence) == ("note", True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_away", [Server.stop, Server.kill], ids=["silent", "killed"])
 async def test_an_unreachable_master_is_a_risk_and_the_others_are_checked(is_away: Callable[[Server], None]):
     with a_cluster(3, 0, "--cluster-node-timeout", "60000") as cluster:

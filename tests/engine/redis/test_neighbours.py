@@ -24,6 +24,9 @@ from tests.support.command import command
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 LIMIT = 16_000_000
 FILL = "for i = 1, ARGV[2] do redis.call('SET', ARGV[1] .. i, string.rep('x', ARGV[3]), unpack(ARGV, 4)) end"
 DROP = "for _, k in ipairs(redis.call('KEYS', '*')) do if redis.call('TTL', k) >= 0 then redis.call('DEL', k) end end"

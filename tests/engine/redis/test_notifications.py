@@ -23,6 +23,9 @@ from tests.support.servers import Server
 from tests.support.storages import opened
 from tests.support.waiting import at_best_within, until
 
+pytestmark = pytest.mark.slow
+
+
 ONE = b"rb:{one:0}:tail"
 FAILED_RESULT = (b"", b"", b"", b"", 0, b"!", 1_000)
 """The arguments of store_result.lua for a failure, without a queue and a delivery."""

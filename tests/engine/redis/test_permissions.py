@@ -23,6 +23,9 @@ from tests.support.clusters import a_master
 from tests.support.command import command
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 ENGINE = Path(redbroker.engine.__file__).parent
 SKIPPED = ("embedded.py", "exposure.py", "permissions.py")
 """The first one has a server without an ACL. The others name commands, and do not send them."""

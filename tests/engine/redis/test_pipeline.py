@@ -30,6 +30,9 @@ from tests.support.servers import Server
 from tests.support.storages import impatient, opened
 from tests.support.waiting import ATTEMPTS, at_best_within
 
+pytestmark = pytest.mark.slow
+
+
 TIMEOUT_S = 2.0
 HANG_S = TIMEOUT_S / 10
 TICK_S = 0.05

@@ -20,6 +20,9 @@ from tests.support.command import command
 from tests.support.rewriting_proxy import error, proxy_to
 from tests.support.servers import Server, started, wait_until
 
+pytestmark = pytest.mark.slow
+
+
 RULES = format_acl_rules("rb", worker=False).split()
 COMMANDS = [rule[1:] for rule in RULES if rule[0] == "+"]
 REMOVABLE = sorted({name.partition("|")[0].upper() for name in COMMANDS} - {"PING"})  # `Server` needs it

@@ -14,6 +14,8 @@ from tests.support.servers import Server
 from tests.support.storages import opened
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("binary", BINARIES)
 async def test_each_reason_has_a_name_while_it_lasts(binary: str) -> None:

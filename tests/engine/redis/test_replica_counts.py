@@ -29,6 +29,9 @@ from tests.support.clusters import Cluster, a_cluster, a_master, a_sentinel
 from tests.support.servers import Server, valkey_binary, wait_until
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 REPLICAS = "rb:{meta}:replicas"
 
 

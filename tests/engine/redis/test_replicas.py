@@ -24,6 +24,9 @@ from tests.support.replication_client import replication_client
 from tests.support.servers import Server, free_port, wait_until
 from tests.support.waiting import at_best_within, until
 
+pytestmark = pytest.mark.slow
+
+
 COUNTS_ALL = "acks=all counts every replication client as a replica"
 
 

@@ -18,12 +18,14 @@ def flat(payload: object) -> bytes:
     return payload if isinstance(payload, bytes) else b"".join(payload)  # type: ignore[call-overload,no-any-return]
 
 
+@pytest.mark.slow
 @given(st.lists(words, min_size=1, max_size=8))
 def test_commands_are_encoded_as_by_hiredis(command: list[Argument]) -> None:
     plain = tuple(bytes(word) if isinstance(word, memoryview) else word for word in command)
     assert flat(encode(command)) == hiredis.pack_command(plain)
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.sampled_from([0, 1, b"1", "é", b"", bytes(2000)]), min_size=3, max_size=3)))
 def test_similar_calls_are_encoded_as_by_hiredis(calls: list[list[Argument]]) -> None:
     prefix = ScriptPrefix(ONCE, (b"key",), argument_count=3, slot=0)

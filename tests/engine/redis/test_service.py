@@ -216,6 +216,7 @@ async def test_a_full_service_rejects_records_but_serves_reads_and_markers(servi
         assert (await get(log, TOPIC, 0)).last_stable_offset == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("change", "settings", "reason"),
     [

@@ -15,6 +15,8 @@ from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, make_script, opened
 from tests.support.waiting import at_best_within, until
 
+pytestmark = pytest.mark.slow
+
 
 async def test_arguments_of_all_types_arrive_unchanged(valkey: Server) -> None:
     async with opened(valkey.url) as storage:

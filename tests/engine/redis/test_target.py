@@ -16,6 +16,8 @@ from tests.support.clusters import TlsServer
 from tests.support.servers import Server, free_port
 from tests.support.storages import ONCE, keys_of, on_masters, opened
 
+pytestmark = pytest.mark.slow
+
 
 def target(url: str) -> object:
     return parse_target(Settings(storage_url=url))

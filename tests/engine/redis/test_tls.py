@@ -22,7 +22,7 @@ from tests.support.servers import Server, wait_until
 from tests.support.storages import opened
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.needs("redis-server", "openssl")
+pytestmark = [pytest.mark.slow, pytest.mark.needs("redis-server", "openssl")]
 
 
 async def test_new_certificates_are_used_without_a_restart(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:

@@ -10,6 +10,8 @@ from redbroker.engine.tier.chain import build_chain
 from redbroker.engine.tier.objects import LogObject
 from tests.support.repetitions import quick_and_long
 
+pytestmark = pytest.mark.slow
+
 
 def made(first: int, last: int, epoch: int = 1, token: str = "") -> LogObject:
     return LogObject(first, last, 1_000 + last, epoch, 10 * last, token or f"{first:04x}{last:04x}")

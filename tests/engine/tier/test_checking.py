@@ -13,6 +13,8 @@ from redbroker.engine.tier.checking import Checking
 from redbroker.engine.tier.objects import LogObject
 from tests.support.tiered import LOCAL_NOTHING, TIERED, clean, copied_topic, copy, in_bucket, local_range, put, read_all
 
+pytestmark = pytest.mark.slow
+
 
 async def a_topic(engine: Engine, configs: dict[str, str] = LOCAL_NOTHING) -> tuple[Topic, list[str]]:
     """A topic with 100 records in the bucket, and the paths of its objects."""

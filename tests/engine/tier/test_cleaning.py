@@ -33,6 +33,8 @@ from tests.support.tiered import (
 )
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["folder", *in_long("s3", "redis cluster")])
 async def engine(request: Any, tmp_path: Path) -> AsyncIterator[Engine]:

@@ -18,6 +18,9 @@ from redbroker.engine.tier.owner import Owner
 from redbroker.settings.config import Settings
 from tests.support.tiered import TIERED, copy, local_range, put, tiered_engine
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = MetaKeys("rb")
 
 

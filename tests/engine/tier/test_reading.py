@@ -109,6 +109,7 @@ async def test_a_large_batch_reaches_an_app_in_pieces(engine: Engine, valkey: An
         assert [record.value for record in iter_records(result.batches[0].batch)] == [value]
 
 
+@pytest.mark.slow
 async def test_redis_keeps_the_connection_of_an_app_with_a_slow_link(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

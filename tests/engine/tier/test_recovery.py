@@ -51,6 +51,9 @@ from tests.support.tiered import (
     write_snapshot,
 )
 
+pytestmark = pytest.mark.slow
+
+
 P0 = TopicPartition("t", 0)
 
 

@@ -96,6 +96,7 @@ async def test_an_evicted_log_is_restored_by_the_next_copy(engine: Engine) -> No
     assert await read_all(engine, topic) == list(range(end + 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("need", ["read", "search", "copy", "check"])
 async def test_evicted_names_are_restored_when_they_are_needed(engine: Engine, need: str) -> None:
     topic = await copied_topic(engine, 100)

@@ -92,6 +92,7 @@ def test_later_versions_may_add_lines_and_a_newer_format_is_rejected() -> None:
             Snapshot.read(damaged)
 
 
+@pytest.mark.slow
 def test_old_snapshots_are_thinned_out_and_the_newest_stays() -> None:
     kept: list[int] = []
     for minute in range(9 * 24 * 60):

@@ -17,6 +17,9 @@ from redbroker.wire.log_object import HEAD_BYTES
 from redbroker.wire.records import Record, build_batch
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, put
 
+pytestmark = pytest.mark.slow
+
+
 MIB = 1024 * 1024
 
 

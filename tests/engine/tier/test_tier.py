@@ -22,6 +22,8 @@ from tests.support.servers import Server
 from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, local_range, put, read_all, tiered_engine
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def test_each_record_is_read_once_and_found_by_time_in_the_bucket_or_in_redis(engine: Engine) -> None:
     topic = await copied_topic(engine, 100)

@@ -47,6 +47,9 @@ from tests.support.servers import Server
 from tests.support.tiered import clean, tiered_engine
 from tests.system.faults.scenarios import patched_scripts
 
+pytestmark = pytest.mark.slow
+
+
 HOUR_MS = 3_600_000
 HOURS = 10
 PRODUCERS = (1, 2, 2**62 + 1)

@@ -17,6 +17,7 @@ from tests.support.repetitions import long_seeds, quick_and_long
 SCHEDULES = int(os.environ.get("QUORUM_SCHEDULES", "200"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", quick_and_long(range(SCHEDULES), long_seeds(SCHEDULES, 5 * SCHEDULES)))
 def test_stored_changes_survive_every_schedule(seeds: range) -> None:
     worlds = [run(seed) for seed in seeds]
@@ -24,6 +25,7 @@ def test_stored_changes_survive_every_schedule(seeds: range) -> None:
     assert sum(len(world.voters) for world in worlds) > 3.5 * len(seeds), "voters were added"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rules", FOUND_BY_CHANCE.values(), ids=FOUND_BY_CHANCE.keys())
 def test_schedules_notice_a_broken_rule(rules: Rules) -> None:
     with pytest.raises(Violation):

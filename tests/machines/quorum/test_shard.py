@@ -21,6 +21,7 @@ from tests.support.repetitions import long_seeds, quick_and_long
 SCHEDULES = int(os.environ.get("QUORUM_SCHEDULES", "200"))  # of the `long` cases
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("cluster", [False, True], ids=["servers", "redis cluster"])
 @pytest.mark.parametrize("seeds", quick_and_long(range(40), long_seeds(0, SCHEDULES)))
 def test_acknowledged_writes_survive_every_schedule(cluster: bool, seeds: range) -> None:
@@ -29,6 +30,7 @@ def test_acknowledged_writes_survive_every_schedule(cluster: bool, seeds: range)
     assert sum(len(world.acknowledged) for world in worlds) > 20 * len(worlds)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("rules", "first"), SABOTAGE.values(), ids=SABOTAGE.keys())
 def test_schedules_notice_a_broken_rule(rules: Rules, first: int) -> None:
     with pytest.raises(Violation):

@@ -14,6 +14,9 @@ from redbroker.machines.streams.assignor import Candidate, Task, Tasks, assign
 from tests.support.repetitions import quick_examples
 from tests.support.subsets import subsets
 
+pytestmark = pytest.mark.slow
+
+
 IDS = ("0", "1", "2")
 TASK = ("0", 0)
 ONE = frozenset({TASK})

@@ -21,6 +21,9 @@ from tests.support.schemas import ORDER, ORDER_JSON, HttpRegistry, InvoiceMessag
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 BUTTON = "Resend with this value"
 GOOD = {"id": 1, "cents": 1}
 WRONG = {"id": 2, "cents": 0}

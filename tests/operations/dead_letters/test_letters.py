@@ -14,6 +14,8 @@ from tests.support.servers import Server
 from tests.support.teams import Teams
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("attempts", [1, 2])
 def test_each_handler_of_a_group_gets_its_own_dead_letter_back(valkey: Server, tmp_path: Path, attempts: int) -> None:

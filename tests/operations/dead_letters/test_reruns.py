@@ -23,6 +23,8 @@ from tests.support.servers import Server, wait_until
 from tests.support.teams import Commands, Teams, running_teams
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def teams(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Teams]:

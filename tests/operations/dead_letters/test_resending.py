@@ -21,6 +21,9 @@ from redbroker.operations.dead_letters.targets import preview_resend
 from tests.support.repetitions import seeds
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 STEPS = 14
 KINDS: list[dict[str, Any]] = [
     {},

@@ -15,6 +15,9 @@ from redbroker.app.jobs.job_results import JobError
 from tests.support.command import as_json, command
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 OWN_TOPICS = ("mails", "mails.high")
 OTHER_TOPICS = ("mails.low", "payroll")
 TOPICS = (*OWN_TOPICS, *OTHER_TOPICS)

@@ -145,6 +145,7 @@ async def send_old_record(connection: Connection, topic: str) -> None:
         await producer.send(topic, b"1", timestamp_ms=int(time.time() * 1000) - 100_000)
 
 
+@pytest.mark.slow
 def test_a_killed_process_counts_as_stopped_when_its_session_has_ended(site: Site, valkey: Server) -> None:
     async def join(connection: Connection) -> None:
         await connection.engine.topics.create("mails", 1)
@@ -160,6 +161,7 @@ def test_a_killed_process_counts_as_stopped_when_its_session_has_ended(site: Sit
     expect(site, "Queue mails has no processes")
 
 
+@pytest.mark.slow
 async def test_the_backlog_of_a_stopped_service_includes_jobs_that_wait_for_a_retry(site: Site) -> None:
     app = RedBroker(site.storage, service_name="mailer")
     attempts = []
@@ -178,6 +180,7 @@ async def test_the_backlog_of_a_stopped_service_includes_jobs_that_wait_for_a_re
     assert "2 jobs of mails wait" in await asyncio.to_thread(site.text, "/")
 
 
+@pytest.mark.slow
 async def test_a_service_that_waits_for_an_outage_and_then_stops(site: Site) -> None:
     app = RedBroker(site.storage, service_name="ledger")
 
@@ -192,6 +195,7 @@ async def test_a_service_that_waits_for_an_outage_and_then_stops(site: Site) -> 
     await asyncio.to_thread(expect, site, "Service ledger has stopped")
 
 
+@pytest.mark.slow
 def test_doctor_names_dead_letters_and_keeps_its_exit_codes() -> None:
     with Server("--appendonly", "yes", "--appendfsync", "always", "--maxmemory", "100mb") as server:
         with running_console(server.url) as site:
@@ -221,6 +225,7 @@ def test_a_user_gets_only_the_incidents_of_own_groups(valkey: Server) -> None:
         assert not re.search("theirs|parked", as_alice(site, "GET", "/").text)
 
 
+@pytest.mark.slow
 async def test_an_outbox_with_a_failed_event_is_named_also_by_a_trace(site: Site, tmp_path: Path) -> None:
     database = sa.create_engine(f"sqlite:///{tmp_path}/shop.db")
     tables = sa.MetaData()
@@ -241,6 +246,7 @@ async def test_an_outbox_with_a_failed_event_is_named_also_by_a_trace(site: Site
     database.dispose()
 
 
+@pytest.mark.slow
 def test_no_service_is_blamed_while_redis_is_full() -> None:
     async def leave_work(connection: Connection) -> None:
         report = ServiceReport("shop", "sdk", "pod:1", {}, OutboxState(3, 0, 600.0), has_stopped=True)
@@ -256,6 +262,7 @@ def test_no_service_is_blamed_while_redis_is_full() -> None:
         assert not own_process("doctor", "--storage", site.storage, "--format", "json").json["attention"]
 
 
+@pytest.mark.slow
 async def test_an_outbox_without_its_database_is_an_outage(
     site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -44,6 +44,8 @@ from tests.support.whole_log import read_all
 from tests.support.wire_client import WireClient
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 
 class Kafka:
     """The source: a worker with its own storage."""
@@ -690,7 +692,6 @@ async def test_a_deleted_topic_of_another_mirror_disturbs_no_other_topic(
         await until(lambda: reaches(here, "later", [5]))
 
 
-@pytest.mark.system
 @pytest.mark.parametrize("kills", quick_and_long(2, 5))
 async def test_two_mirrors_that_are_killed_again_and_again_copy_each_record_once(
     running_kafka: Kafka, there: Engine, here: Engine, valkey: Server, kills: int

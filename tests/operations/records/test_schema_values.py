@@ -73,6 +73,7 @@ def stored(valkey: Server, registry: HttpRegistry, monkeypatch: pytest.MonkeyPat
     asyncio.run(fill())
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("stored")
 def test_commands_print_json(registry: HttpRegistry) -> None:
     assert command("consume", "orders").lines == [*VALUES, *(each.decode() for each in OTHERS)]
@@ -85,6 +86,7 @@ def test_commands_print_json(registry: HttpRegistry) -> None:
     assert command("dlq", "show", "dead", "0:2", "--format", "json").json["decoded_value"] == {"id": 3, "cents": 5}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("stored")
 @pytest.mark.parametrize("fault", ["hang", "close"])
 def test_commands_print_bytes_without_the_registry(
@@ -130,6 +132,7 @@ def test_json_keeps_long_numbers_and_goes_on_after_a_deep_record(
 PAGES = ["/topics/orders", "/topics/orders/messages/0/1", "/dead-letters/dead", "/dead-letters/dead/0/1"]
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("stored")
 def test_the_console_shows_json(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(context, "SCHEMAS_S", 30)

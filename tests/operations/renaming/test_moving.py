@@ -118,6 +118,7 @@ async def rename_despite_kills(url: str, old: str, new: str, random: Random) -> 
     raise AssertionError("the rename makes no progress")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(quick=8, total=100))
 async def test_each_record_is_handled_as_without_a_rename(valkey: Server, seed: int) -> None:
     random = Random(seed)

@@ -30,6 +30,8 @@ from tests.support.schemas import http_registry, record
 from tests.support.servers import wait_until
 from tests.support.teams import Commands, Teams, running_teams
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Added:

@@ -20,7 +20,7 @@ from tests.operations.trace.test_timeline import list_states
 from tests.operations.trace.tracing import trace
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class Shop:

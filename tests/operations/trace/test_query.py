@@ -114,6 +114,7 @@ def write_json_string(text: str, draw: random.Random) -> bytes:
     return f'"{spelled}"'.encode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(quick=3, total=100))
 def test_a_word_is_found_however_json_spells_it(seed: int) -> None:
     draw = random.Random(seed)

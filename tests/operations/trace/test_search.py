@@ -33,7 +33,7 @@ from tests.support.log_transactions import LogWriter, read_committed
 from tests.support.repetitions import seeds
 from tests.support.tiered import copied_topic, local_range, tiered_engine
 
-pytestmark = pytest.mark.anyio
+pytestmark = [pytest.mark.slow, pytest.mark.anyio]
 
 KEY = b"order-7"
 QUERY = Query("order-7")

@@ -17,6 +17,8 @@ from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 class Shop:
     """Runs jobs that return their argument once `may_end` is set, and counts the requests for results."""

@@ -37,6 +37,7 @@ def app_of(teams: Teams, user: str) -> RedBroker:
     )
 
 
+@pytest.mark.slow
 def test_a_team_has_all_of_a_queue_with_its_prefix_and_nothing_of_others(tmp_path: Path) -> None:
     with running_teams(tmp_path) as teams:
         asyncio.run(use_all(teams))
@@ -176,6 +177,7 @@ async def test_a_job_with_a_huge_id_runs_like_others(valkey: Server, monkeypatch
     assert service.began == [(7, 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("through_worker", [False, True])
 @pytest.mark.parametrize("number", [7, 8], ids=["same value", "other value"])

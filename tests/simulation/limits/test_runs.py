@@ -58,6 +58,7 @@ def run_seeds(folder: Path, seeds: range, options: tuple[str, ...]) -> tuple[int
     return ended.returncode, ended.stdout + ended.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("seeds", quick_and_long(range(4), long_seeds(0, 150)))
 @pytest.mark.parametrize("options", [(), KEYS], ids=["totals", "keys"])

@@ -50,6 +50,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1_800)
 @pytest.mark.parametrize("seeds", quick_and_long(range(3), long_seeds(0, 100)))
 def test_drawn_programs_have_no_anomaly(seeds: range, tmp_path: Path) -> None:

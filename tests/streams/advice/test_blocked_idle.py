@@ -6,6 +6,8 @@ import pytest
 
 from redbroker import RedBroker, tumbling
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("values", "pause_s", "is_blocked"),

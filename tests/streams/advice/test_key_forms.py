@@ -12,6 +12,8 @@ import pytest
 
 from redbroker import RedBroker
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("on", "form"),

@@ -17,6 +17,9 @@ from redbroker.streams.declare.table import Table
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
+pytestmark = pytest.mark.slow
+
+
 START_MS = 1_700_000_000_000
 Step = tuple[str, str, Any, int]
 """Topic, key, value and time."""

@@ -18,6 +18,9 @@ from tests.support.servers import Server
 from tests.support.streams import until_settled
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = [f"customer-{n}" for n in range(20)]
 Place = Callable[[bytes], int]
 JAVA: Place = lambda key: choose_partition(key, 4)  # noqa: E731

@@ -62,6 +62,7 @@ async def test_an_empty_table_is_named(caplog: pytest.LogCaptureFixture) -> None
     assert not take_warnings(caplog)
 
 
+@pytest.mark.slow
 async def test_rows_that_are_later_than_the_records_are_named(caplog: pytest.LogCaptureFixture) -> None:
     later: dict[str, int | None] = {"1": LAST_WEEK_MS + 40 * MINUTE}
     assert await run(declare(), later, 30, first_ms=LAST_WEEK_MS) == 0
@@ -80,6 +81,7 @@ async def test_keys_in_another_form_are_named(caplog: pytest.LogCaptureFixture) 
     assert not take_warnings(caplog)
 
 
+@pytest.mark.slow
 async def test_keys_of_something_else_are_named(caplog: pytest.LogCaptureFixture) -> None:
     assert await run(declare(), {"1": None}, 100, key="order") == 0
     [warning] = take_warnings(caplog)
@@ -89,6 +91,7 @@ async def test_keys_of_something_else_are_named(caplog: pytest.LogCaptureFixture
     assert not take_warnings(caplog)
 
 
+@pytest.mark.slow
 async def test_correct_programs_get_no_warning(caplog: pytest.LogCaptureFixture) -> None:
     assert await run(declare(how="left"), {}, 30) == 30
     assert await run(declare(), {"1": LAST_WEEK_MS + 25 * MINUTE}, 40, first_ms=LAST_WEEK_MS) == 15

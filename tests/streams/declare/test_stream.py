@@ -10,6 +10,8 @@ import pytest
 from redbroker import RedBroker
 from redbroker.streams.declare.stream import Stream
 
+pytestmark = pytest.mark.slow
+
 
 async def run(app: RedBroker, *records: tuple[str, Any]) -> list[Any]:
     """Send records to `in`, and return what is in `out`."""

@@ -25,6 +25,9 @@ from tests.streams.kafka.driver import Driver
 from tests.support.repetitions import in_long, quick_and_long
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 FILES = sorted((Path(__file__).parents[1] / "kafka").glob("*.json"))
 SETTINGS = Settings()
 CONNECTION = Connection()  # to read the settings each time takes longer than a test

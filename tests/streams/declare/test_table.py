@@ -38,6 +38,7 @@ async def rows(app: RedBroker, store: str) -> dict[str, Any]:
     return {key: value async for key, value in app.query(store).items()}
 
 
+@pytest.mark.slow
 async def test_rows_follow_their_references_after_restarts(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(foreign_key, "PART_BYTES", 2_000)  # a customer of 10 orders takes two commits
     monkeypatch.setattr(foreign_key, "PAGE", 3)
@@ -69,6 +70,7 @@ async def test_rows_follow_their_references_after_restarts(valkey: Server, monke
             assert {city: count for city, count in (await rows(app, "cities")).items() if count} == cities
 
 
+@pytest.mark.slow
 async def test_a_crash_while_a_change_is_sent_repeats_nothing(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     """A customer with 50 orders changes. The process fails between the commits of this change."""
     monkeypatch.setattr(foreign_key, "PART_BYTES", 2_000)

@@ -61,6 +61,7 @@ def check(name: str, case: Case) -> Counter[str]:
     return world.happened
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*QUICK_CLASSES, *in_long(*LONG_CLASSES)])
 def test_nothing_is_wrong_in_silence(name: str) -> None:
     theme, features = CLASSES[name]

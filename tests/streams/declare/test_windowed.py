@@ -17,6 +17,9 @@ from tests.support.repetitions import in_long
 from tests.support.servers import Server
 from tests.support.streams import send_together, until_settled
 
+pytestmark = pytest.mark.slow
+
+
 TEN = timedelta(milliseconds=10)
 FIVE = timedelta(milliseconds=5)
 WINDOWS = tumbling(TEN, grace=FIVE)

@@ -106,6 +106,7 @@ def pairs(fields: str) -> Build:
     return lambda app: app.stream("a").group_by_key().aggregate(lambda: kind, max)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "now", "problem"),
     [
@@ -173,6 +174,7 @@ USER = ("user", None)
 CITY = ("city", None)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("builds", "stored_as"),
     [
@@ -276,6 +278,7 @@ def filtered(path: str, declared: str = "big small", store: str | None = None) -
     return build
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("by_earlier_version", [False, True])
 @pytest.mark.parametrize(
     ("before", "make_now", "lost"),
@@ -319,6 +322,7 @@ def test_a_join_that_begins_anew_does_not_get_the_results_of_the_one_before() ->
         Deployed(partners("all", declared="all"), partners("sellers", declared="sellers"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("builds", "stored_as"),
     [
@@ -365,6 +369,7 @@ def steps(*branches: str, **options: Any) -> Build:
     return build
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("before", "now", "number", "needs_stop"),
     [

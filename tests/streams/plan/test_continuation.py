@@ -20,6 +20,8 @@ from tests.support.servers import Server
 from tests.support.streams import until_settled
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def first(app: RedBroker) -> None:
     app.stream("orders", partitions=2).group_by_key().count(store="orders-by-user")

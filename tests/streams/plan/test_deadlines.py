@@ -10,6 +10,9 @@ import pytest
 from redbroker import RedBroker, hopping, session, tumbling
 from tests.support.repetitions import seeds
 
+pytestmark = pytest.mark.slow
+
+
 MINUTE_MS = 60_000
 BUSY = "k2"
 BEHIND = "k3"  # in the other of two partitions

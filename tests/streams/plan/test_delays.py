@@ -21,7 +21,7 @@ from redbroker.streams.declare.topology import find_plan
 from tests.support.repetitions import in_long, long_seeds
 from tests.support.streams import send_together
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 START_MS = 1_000
 END_MS = 100_000

@@ -28,6 +28,9 @@ from tests.streams.results.operations import (
 )
 from tests.support.repetitions import seeds
 
+pytestmark = pytest.mark.slow
+
+
 Event = tuple[str, str, int | None, int]
 """Topic, key, value and time."""
 START_MS = 1_700_000_040_000

@@ -62,12 +62,14 @@ def check_planning(app: RedBroker, previous: Application) -> Application:
     return first.stored
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(quick=5, total=100))
 def test_planning_leaves_a_drawn_program_as_it_is_declared(seed: int) -> None:
     app = create_app(draw_program(seed, Limits(records=8)))
     check_planning(app, Application(id="drawn"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(quick=1, total=20))
 def test_planning_after_other_versions_leaves_the_declaration_as_it_is(seed: int) -> None:
     generator = random.Random(seed)

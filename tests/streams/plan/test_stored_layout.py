@@ -20,7 +20,7 @@ from tests.support.repetitions import seeds
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 KEYS = ["k0", "k1", "k2", "k3"]
 Rows = dict[str, int]

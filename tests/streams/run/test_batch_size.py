@@ -20,6 +20,9 @@ from tests.support.apps import instance_of
 from tests.support.streams import send_together
 from tests.support.virtual_redis import block_loop
 
+pytestmark = pytest.mark.slow
+
+
 SECOND = timedelta(seconds=1)
 
 

@@ -15,6 +15,7 @@ from redbroker.streams.declare.stream import Stream
 from tests.support.streams import send_together
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("make", "skipped"),
     [

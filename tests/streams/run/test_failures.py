@@ -77,6 +77,7 @@ def invert_final_sums(numbers: Any) -> None:
     windows.reduce(operator.add).map(lambda total: 1 / total).to("out")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("add_failing_step", [add_inverses, invert_final_sums])
 @pytest.mark.parametrize("table_policy", [{}, {"dlq": "rows.dlq"}, {"on_failure": "skip"}])
 @pytest.mark.parametrize("is_rekeyed", [False, True])
@@ -97,6 +98,7 @@ async def test_a_table_that_is_looked_up_does_not_decide_about_failures_behind_t
         assert first_result == b"0.5"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("continuing_topics", "sources_to_fix"),
     [

@@ -16,6 +16,9 @@ from redbroker import RedBroker, tumbling
 from redbroker.app.testing.app_test import AppTest
 from redbroker.streams.declare.stream import Stream
 
+pytestmark = pytest.mark.slow
+
+
 START = datetime(2026, 3, 2, 12, tzinfo=UTC)
 NOW_MS = int(START.timestamp() * 1000)
 MINUTE = 60_000

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.streams.state.reference_data import HOUR_MS, MINUTE_MS, TimeSpan, Verdict, judge_table
+
+pytestmark = pytest.mark.slow
+
 
 DAY_MS = 24 * HOUR_MS
 NOW_MS = 1_800_000_000_000

@@ -5,10 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.streams.state.silence import Look, Silence
+
+pytestmark = pytest.mark.slow
+
 
 CLOCK_MS = 1_800_000_000_000
 MINUTE_MS = 60_000

@@ -14,7 +14,7 @@ from tests.support.postgres import INITDB, Postgres
 from tests.support.servers import Server
 from tests.support.tools import missing, need
 
-pytestmark = pytest.mark.timeout(RUN_S_MAX + 60)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(RUN_S_MAX + 60)]
 
 MakeSetup = Callable[..., Setup]
 POSTGRES_CLIENTS = [

@@ -25,6 +25,8 @@ from redbroker.base.background import cancel_and_wait
 from tests.support.children import children, exists
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def own_pid(_: Any, pause_s: float = 0) -> int:
     time.sleep(pause_s)

@@ -19,6 +19,8 @@ from tests.support.children import children, exists, runs
 from tests.support.programs import run_program
 from tests.support.warm_python import WARM
 
+pytestmark = pytest.mark.slow
+
 
 async def test_children_neither_use_nor_keep_the_connections_of_the_app() -> None:
     port = socket.create_server(("127.0.0.1", 0))

@@ -18,6 +18,9 @@ from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 ONCE = Retry(attempts=1)
 
 

@@ -18,6 +18,9 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
+
 SCOPES = pytest.mark.parametrize("scope", ["queue", "function"])
 
 

@@ -20,6 +20,8 @@ from tests.support.virtual_redis import block_loop
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 
 class Journal:
     """What the jobs of several services have done."""

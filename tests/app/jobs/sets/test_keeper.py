@@ -13,6 +13,8 @@ from tests.manual.test_queues_page import read_blocks
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def redrive(server: Server, queue: str) -> None:
     words = "queue", "redrive", queue, "--yes", "--storage", server.url

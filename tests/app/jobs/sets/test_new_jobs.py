@@ -6,6 +6,11 @@ import os
 import subprocess
 import sys
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
+
 PROGRAM = """
 from pydantic import BaseModel
 from redbroker import RedBroker

@@ -31,6 +31,7 @@ def encode_or_explain(signature, args, kwargs):
 VALUES = st.integers() | st.text() | st.booleans() | st.sampled_from([None, 0.5, Size.SMALL])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("function", [typed, untyped, narrowed, variable])
 def test_agrees_with_the_whole_check(function):
     signature = Signature(function, "resize")

@@ -97,6 +97,7 @@ def return_result(annotation: Any, value: Any) -> Any:
 both_ways = pytest.mark.parametrize("carry", [pass_argument, return_result])
 
 
+@pytest.mark.slow
 @quick_examples(100)
 @settings(max_examples=3_000, deadline=None, suppress_health_check=list(HealthCheck))
 @given(annotated=ANNOTATED_VALUES, other=ANYTHING)

@@ -12,6 +12,9 @@ from sqlalchemy.orm import DeclarativeBase, Session
 from redbroker import Context, RedBroker
 from tests.support.outbox_service import METADATA, column
 
+pytestmark = pytest.mark.slow
+
+
 WARNING = "two connections to the database"
 WRITERS = "SELECT xmin::text FROM orders UNION SELECT xmin::text FROM {}"
 OUTBOX_WRITERS = WRITERS.format("redbroker_outbox")

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from redis import Redis
 
 from bench.clients.floors.append_script import JOBS, load_bare_scripts, record_appends, replay
 from bench.contenders import Worker, valkey_over_tcp
+
+pytestmark = pytest.mark.slow
 
 
 def test_both_scripts_run_the_same_commands_and_store_the_log_of_the_real_sends() -> None:

@@ -27,6 +27,8 @@ from redbroker.settings.config import Settings, SettingsError
 from tests.support.certificates import Authority
 from tests.support.tokens import AUDIENCE, NAME, Issuer
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def issuer() -> Iterator[Issuer]:

@@ -15,6 +15,8 @@ from redbroker.security.scram import Mechanism, derive, password_matches
 from redbroker.security.users import make_user_field
 from tests.support.raw import RawSecurity
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def users() -> dict[str, bytes]:

@@ -20,6 +20,9 @@ from tests.support.servers import Server
 from tests.support.storages import ONCE, Load, keys_of, on_masters, opened
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 NAMES = [f"c{i}" for i in range(30)]
 
 

@@ -21,6 +21,9 @@ from redbroker.streams.state.records import Records
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
+pytestmark = pytest.mark.slow
+
+
 START_MS = 1_700_000_000_000
 KEYS = [f"k{number}" for number in range(5)]
 Rows = dict[str, int]

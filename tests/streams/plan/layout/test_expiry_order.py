@@ -14,6 +14,9 @@ from redbroker.streams.declare.stream import Stream
 from redbroker.streams.declare.table import Table
 from tests.streams.results.verdict import collect_warnings
 
+pytestmark = pytest.mark.slow
+
+
 START_MS = 1_699_992_000_000
 TTLS_MS = {"left": 5_000, "right": 3_000}
 KEYS = "abc"

@@ -18,6 +18,9 @@ from tests.streams.run.tasks.test_mixed import Batches
 from tests.streams.run.tasks.test_task_model import SETTINGS, ms
 from tests.support.repetitions import long_seeds, quick_and_long
 
+pytestmark = pytest.mark.slow
+
+
 Input = tuple[str, str, int | None]
 """Topic, key and value."""
 Rows = dict[str, int]

@@ -13,6 +13,9 @@ from redbroker.streams.declare.table import Table
 from redbroker.streams.run.operators import expiry
 from tests.support.streams import send_together
 
+pytestmark = pytest.mark.slow
+
+
 TEN = timedelta(milliseconds=10)
 RECORDS = [
     ("a", 1, 0),

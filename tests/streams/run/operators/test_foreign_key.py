@@ -11,6 +11,8 @@ from redbroker import RedBroker
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Order:

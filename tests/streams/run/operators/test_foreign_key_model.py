@@ -21,6 +21,9 @@ from tests.streams.kafka.driver import Driver
 from tests.streams.run.tasks.test_task_model import SETTINGS
 from tests.support.repetitions import quick_and_long
 
+pytestmark = pytest.mark.slow
+
+
 SHAPES = ["two tables", "stored", "mapped", "itself", "grouped", "stored and grouped"]
 
 

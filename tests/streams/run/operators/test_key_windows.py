@@ -15,6 +15,8 @@ from tests.streams.kafka.driver import Driver
 from tests.support.repetitions import seeds
 from tests.support.streams import with_own_times
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("windows", "counts"),

@@ -11,7 +11,7 @@ import pytest
 from redbroker import RedBroker, hopping, session, sliding, tumbling
 from redbroker.streams.plan.windows import Windows
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 async def send_late_records(windows: Windows) -> None:

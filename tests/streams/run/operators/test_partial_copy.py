@@ -16,7 +16,7 @@ from tests.support.repetitions import seeds
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 KEYS = [f"k{number}" for number in range(8)]
 TOPICS = ["a", "b", "c"]

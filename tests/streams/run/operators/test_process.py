@@ -19,6 +19,8 @@ from tests.support.servers import Server
 from tests.support.streams import send_together, until_settled, values
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def count(value: int, ctx: KeyContext) -> None:
     """Count up to a timer, which the first record sets. 0 cancels it."""

@@ -13,6 +13,9 @@ from redbroker.streams.run.operators.stream_join import KeyRecords
 from tests.support.servers import Server
 from tests.support.streams import until_settled, values
 
+pytestmark = pytest.mark.slow
+
+
 SECOND = timedelta(seconds=1)
 
 

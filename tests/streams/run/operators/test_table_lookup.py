@@ -94,6 +94,7 @@ async def test_a_grace_for_a_stored_join_is_refused_with_a_fix_that_works(engine
     assert await driver.send("orders", [("a", 1, 4), ("b", 2, 20)]) == [("a", ["Ann", "Rome"], 4)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_backlog", [False, True])
 @pytest.mark.parametrize(("history", "late_row"), [(None, "Bob"), ("1ms", None)])
 async def test_records_whose_row_is_replaced_are_joined_and_counted_with_one_warning(

@@ -11,6 +11,7 @@ from redbroker.streams.plan.windows import Windows
 from tests.support.streams import send_together
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.parametrize("windows", [tumbling("1m"), hopping("1m", "30s"), session("1m")]),
     pytest.mark.parametrize("is_final", [False, True]),
 ]

@@ -9,6 +9,8 @@ from redbroker.wire.compression import CODECS
 from redbroker.wire.records import iter_records, read_header
 from tests.support.engines import read_partition
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(("setting", "codec"), [("producer", "gzip"), ("zstd", "zstd"), ("uncompressed", "none")])
 async def test_the_topic_decides_about_compression(setting: str, codec: str) -> None:

@@ -17,6 +17,9 @@ from tests.support.servers import Server
 from tests.support.streams import send_together
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 START = datetime(2026, 3, 2, tzinfo=UTC)
 MS = int(START.timestamp() * 1000)
 MINUTE = 60_000

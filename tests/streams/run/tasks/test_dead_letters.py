@@ -100,6 +100,7 @@ async def test_a_row_that_retention_has_deleted_is_readable(app: RedBroker, monk
         assert [(each.key, each.value) for each in await t.records("dead")] == [(b"Rome", b'{"city":"Rome"}')]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("policy", [{"dlq": "dead"}, {"on_failure": "skip"}])
 @pytest.mark.parametrize(
     ("make", "letter"),

@@ -119,6 +119,7 @@ async def run_drawn(seed: int, mode: str) -> list[tuple[str, int, int]]:
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", seeds(quick=12, total=100))
 async def test_a_jump_and_a_backlog_have_the_results_of_small_steps(seed: int) -> None:
     expected = await run_drawn(seed, "steps")
@@ -135,6 +136,7 @@ async def test_rows_from_timers_expire_before_later_timers() -> None:
         assert await t.sent("out") == [b"1", b"0", b"1", b"0"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rows_topic", TOPICS)
 @pytest.mark.parametrize("is_ttl_first", [False, True])
 @pytest.mark.parametrize(("wait_s", "expected"), [(2, [b"2", None]), (7, [])])
@@ -175,6 +177,7 @@ async def test_only_the_results_that_fail_are_left_out_of_a_jump() -> None:
         assert len(await t.records("dead")) == 2
 
 
+@pytest.mark.slow
 async def test_a_long_jump_is_committed_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     def on_timer(key: str, ctx: KeyContext) -> None:
         ctx.forward(1)

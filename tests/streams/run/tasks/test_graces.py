@@ -30,6 +30,9 @@ from tests.support.repetitions import in_long, seeds
 from tests.support.servers import Server
 from tests.support.streams import until_settled, values
 
+pytestmark = pytest.mark.slow
+
+
 STEP_MS = 3_600_000
 """Records have whole hours. A grace has half an hour more, so that no record is exactly at the horizon."""
 SIZE_MS = 24 * STEP_MS

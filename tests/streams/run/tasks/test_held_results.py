@@ -11,6 +11,9 @@ import pytest
 from redbroker import RedBroker, hopping, tumbling
 from redbroker.streams.run.operators import time_windows
 
+pytestmark = pytest.mark.slow
+
+
 HOUR_MS = 3_600_000
 MONDAY_MS = round(datetime(2025, 12, 22, tzinfo=UTC).timestamp() * 1000)
 NEW_YORK = "America/New_York"

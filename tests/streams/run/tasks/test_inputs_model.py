@@ -41,6 +41,9 @@ from tests.support.streams import until_settled
 from tests.support.virtual_time import VirtualLoop
 from tests.system.faults.stream_clients import keyed, read
 
+pytestmark = pytest.mark.slow
+
+
 LAST_MS = 1_000_000_000
 Results = Counter[Any]
 

@@ -16,6 +16,8 @@ from tests.support.apps import instance_of
 from tests.support.repetitions import in_long, seeds
 from tests.support.streams import send_together
 
+pytestmark = pytest.mark.slow
+
 
 def sums(orders: Table[Any, Any]) -> Table[Any, Any]:
     return orders.group_by(lambda order: order["city"]).aggregate(

@@ -154,6 +154,7 @@ async def results_of(build: Build, seed: int, most: int) -> Any:
         return results
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(long_seeds(1, 12), marks=pytest.mark.long)])
 @pytest.mark.parametrize("name", APPS)
 async def test_the_results_and_counts_are_those_of_one_record_at_a_time(
@@ -167,6 +168,7 @@ async def test_the_results_and_counts_are_those_of_one_record_at_a_time(
         assert await results_of(APPS[name], seed, (100, 7, 23)[seed % 3]) == expected, seed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*APPS, *ONE_BY_ONE])
 async def test_only_some_operations_need_their_records_in_turns(engine: Engine, name: str) -> None:
     driver = driver_of(engine, (APPS | ONE_BY_ONE)[name])

@@ -15,6 +15,9 @@ from redbroker.streams.run.operators.sink import Sink
 from tests.support.apps import instance_of
 from tests.support.streams import send_together
 
+pytestmark = pytest.mark.slow
+
+
 KEYS = [f"k{number}" for number in range(10, 50)]
 
 

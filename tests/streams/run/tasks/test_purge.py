@@ -10,6 +10,9 @@ from redbroker import RedBroker
 from redbroker.streams.run.tasks import purge
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 INTERNAL = "rb:{shop-repartition-1:0}:log"
 
 

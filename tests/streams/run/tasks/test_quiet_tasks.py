@@ -17,6 +17,9 @@ from tests.support.servers import Server
 from tests.support.streams import until_settled
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
 BUSY = "k2"

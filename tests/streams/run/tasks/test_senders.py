@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -136,6 +137,7 @@ class World:
         self.time.advance()
 
 
+@pytest.mark.slow
 @given(st.integers(0, 1 << 32))
 def test_the_time_passes_no_result_and_all_that_are_due_arrive(seed: int) -> None:
     dice = Random(seed)

@@ -16,6 +16,9 @@ from tests.support.reading import reader, records
 from tests.support.servers import Server
 from tests.support.streams import send_together, until_settled
 
+pytestmark = pytest.mark.slow
+
+
 WORDS = ["a b a", "b a", "c c b a", "d", "a a"]
 
 

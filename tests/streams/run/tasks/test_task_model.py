@@ -18,6 +18,9 @@ from redbroker.streams.run.operators.process import KeyContext
 from tests.streams.kafka.driver import Driver, Output
 from tests.support.repetitions import in_long, seeds
 
+pytestmark = pytest.mark.slow
+
+
 SETTINGS = Settings()
 RECORDS = 60
 GRACE = timedelta(milliseconds=300)

@@ -27,6 +27,9 @@ from tests.support.apps import instance_of
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
+pytestmark = pytest.mark.slow
+
+
 HOUR_MS = 3_600_000
 
 

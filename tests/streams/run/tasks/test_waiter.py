@@ -6,6 +6,9 @@ import pytest
 
 from redbroker import RedBroker, session, sliding, tumbling
 
+pytestmark = pytest.mark.slow
+
+
 SHAPES = {
     "join": lambda a, b: a.join(b, lambda x, y: 1, within="0s", idle="1s"),
     "outer join": lambda a, b: a.join(b, lambda x, y: 1, how="outer", within="5ms", idle="1s"),

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from redbroker import RedBroker
 from redbroker.streams.state.stores.cache import CacheLimit
 from tests.support.apps import instance_of
 from tests.support.streams import send_together
+
+pytestmark = pytest.mark.slow
 
 
 def test_the_limit_is_shared_by_all_stores() -> None:

@@ -9,6 +9,9 @@ import pytest
 from redbroker import RedBroker, hopping, sliding, tumbling
 from tests.support.streams import send_together
 
+pytestmark = pytest.mark.slow
+
+
 SIZE_MS = 6
 WINDOWS = {
     "sliding": sliding("6ms", grace="1s"),

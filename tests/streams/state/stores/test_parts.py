@@ -110,6 +110,7 @@ def split(outputs: list[Output]) -> tuple[list[Output], list[Output]]:
     return [each for each in outputs if None not in each[1]], sorted((e for e in outputs if None in e[1]), key=str)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("tiny")
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("how", JOINS)
@@ -217,6 +218,7 @@ def traffic(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return sizes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", [*JOINS, "history"])
 async def test_a_further_record_reads_and_writes_little(
     app: RedBroker, engine: Engine, traffic: list[int], how: Any

@@ -15,6 +15,7 @@ from redbroker.streams.state.stores.timers import Timers
 from tests.support.servers import Server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 async def test_as_a_dictionary(valkey: Server, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
     monkeypatch.setattr(module, "FIRST_READ_COUNT", 2)

@@ -12,6 +12,9 @@ from redbroker.base.value_limits import ITEMS_MAX
 from redbroker.streams.state.values.any_value import ANY, decode_untyped_column, decode_value, mark_plain_text
 from redbroker.streams.state.values.serdes import TEXT
 
+pytestmark = pytest.mark.slow
+
+
 MARKED = [("content-type", b"text/plain")]
 TEXTS = [
     "",

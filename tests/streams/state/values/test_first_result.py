@@ -9,7 +9,7 @@ import pytest
 
 from redbroker import RedBroker
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 class Pending:

@@ -21,6 +21,8 @@ from redbroker.app.values.encoding import cached_serializer
 from redbroker.streams.state.values.own_types import Types
 from redbroker.streams.state.values.serdes import JSON, TEXT
 
+pytestmark = pytest.mark.slow
+
 
 class Genre(enum.Enum):
     HIP_HOP = "hip hop"

@@ -13,6 +13,9 @@ from pydantic import BaseModel
 
 from redbroker import RedBroker, tumbling
 
+pytestmark = pytest.mark.slow
+
+
 CANCELLED = b'{"delay":NaN,"speed":-Infinity,"number":123456789012345678901234567890}'
 
 

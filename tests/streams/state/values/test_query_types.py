@@ -63,6 +63,7 @@ KEYS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_topic_key", [False, True], ids=["group_by", "topic"])
 @pytest.mark.parametrize("key", KEYS, ids=lambda key: type(key).__name__)
 async def test_a_reader_uses_its_own_classes(valkey: Server, key: Any, is_topic_key: bool) -> None:

@@ -39,6 +39,7 @@ def get_outcome(function: Callable[[], Any]) -> Any:
         return type(error), str(error)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("serde", SERDES.values(), ids=SERDES)
 @settings(max_examples=30)
 @given(column=COLUMNS)
