@@ -91,7 +91,7 @@ async def test_a_timer_that_never_ends_is_an_error(app: RedBroker, step_ms: int,
         if len(fired_ms) < 3:  # so that the test ends in any case
             ctx.set_timer(ctx.timestamp_ms + step_ms)
 
-    app.stream("in", value=str, partitions=1, dlq="dead").process(set_first_timer, on_timer=set_next_timer)
+    app.stream("in", partitions=1, dlq="dead").process(set_first_timer, on_timer=set_next_timer)
     async with app.test() as t:
         await send_together(t, "in", [("a", "start", 1), ("b", "later", 200)])
         dead_letters = await t.records("dead")
