@@ -16,11 +16,10 @@ help:            ## show this list
 demo: .venv/.demo   ## send real flights through real clients while a worker is killed; KEEP=1: leave it running
 	@$(PY) -m examples.demo $(if $(KEEP),--keep) $(ARGS)
 
-# Tests often wait, so that eight processes use two cores. Each takes whole files, whose tests share servers. Forks save
-# each process the collection of the tests, but they are only safe on Linux.
-PARALLEL := $(if $(filter Linux,$(shell uname)),--forks 8,-n 6 --dist loadfile)
+# Tests often wait, so that six processes use two cores. tests/conftest.py divides the tests, and sets their order.
+PARALLEL := -n 6 --no-loadscope-reorder
 # For tests that start many programs, or have tight time limits.
-PARALLEL_FEW := $(if $(filter Linux,$(shell uname)),--forks 4,-n 3 --dist loadfile)
+PARALLEL_FEW := -n 4 --no-loadscope-reorder
 IN_CI := not long and not matrix
 # With SAMPLE=7, a target takes only a few cases of each test; see tests/runs/sampling.py.
 SAMPLING := $(if $(SAMPLE),--sample $(SAMPLE))

@@ -20,6 +20,8 @@ from typing import Any
 import hypothesis
 import pydantic
 import pytest
+from xdist import is_xdist_worker
+from xdist.scheduler import LoadScopeScheduling
 
 from tests.runs.guarantees import GUARANTEES
 from tests.support import declared_keys, repetitions
@@ -34,7 +36,8 @@ from tests.support.virtual_time import VirtualLoop
 
 pytest_plugins = ["pytester"]
 
-TOGETHER = ("tests/console/", "tests/engine/tier/")  # Chromium, and the S3 server
+TOGETHER = ("tests/console/", "tests/engine/tier/")
+"""The tests of each share a program that starts slowly, Chromium or the S3 server, so they run in one process."""
 APART = ("tests/simulation/", "tests/system/test_stream_results.py", "tests/kafka_clients/test_share_librdkafka.py")
 """Each of their tests runs a long program, so they run side by side."""
 FIRST = ("tests/simulation/test_runs.py", "tests/app/outbox/", *TOGETHER)  # each keeps one process busy for minutes
@@ -85,17 +88,25 @@ def pytest_runtest_protocol(item: pytest.Item, nextitem: pytest.Item | None) -> 
             freeze()
 
 
-def pytest_get_group(item: pytest.Item) -> str | None:
-    """Run a whole folder in one process if its tests share a program that starts slowly."""
-    if item.nodeid.startswith(APART):
-        return item.nodeid
-    return next((folder for folder in TOGETHER if item.nodeid.startswith(folder)), None)
+class SharedServerScheduling(LoadScopeScheduling):
+    """Gives each process whole files, because their tests share servers. `TOGETHER` and `APART` are the exceptions."""
+
+    def _split_scope(self, nodeid: str) -> str:
+        if nodeid.startswith(APART):
+            return nodeid
+        for folder in TOGETHER:
+            if nodeid.startswith(folder):
+                return folder
+        return nodeid.partition("::")[0]
+
+
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Any) -> LoadScopeScheduling:
+    return SharedServerScheduling(config, log)
 
 
 def pytest_sessionstart(session: pytest.Session) -> None:
-    config = session.config
-    if config.option.forks or config.pluginmanager.hasplugin("dsession"):  # the second is pytest-xdist
-        config.add_cleanup(no_orphan().communicate)
+    if session.config.pluginmanager.hasplugin("dsession"):  # the controller of pytest-xdist
+        session.config.add_cleanup(no_orphan().communicate)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -109,9 +120,9 @@ def pytest_runtest_call() -> Iterator[None]:
         raise
 
 
-def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.Item]) -> None:
     """Keep all cores busy: mix the folders, because some mostly wait and others compute, and end with short tests."""
-    if config.option.forks:
+    if is_xdist_worker(session):
         items.sort(key=lambda item: (not item.nodeid.startswith(FIRST), item.nodeid.startswith(SHORT), item.path.name))
 
 

@@ -115,7 +115,6 @@ class Watcher:
     """Notes the load during each test that times out, and reports it at the end."""
 
     def __init__(self) -> None:
-        self._pid = os.getpid()
         self._readings = [take_reading()]
         self._timeouts: dict[str, Load] = {}
         self._has_other_failures = False
@@ -124,8 +123,6 @@ class Watcher:
         self._has_other_failures |= report.failed
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
-        if os.getpid() != self._pid:  # a fork, which sends the report to its parent
-            return
         if report.failed and getattr(report, "has_timed_out", False):
             earlier_readings = [reading for reading in self._readings if reading.time_s <= report.start]
             self._timeouts[report.nodeid] = measure_load(since=(earlier_readings or self._readings)[-1])
@@ -143,7 +140,8 @@ class Watcher:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    config.pluginmanager.register(Watcher())
+    if not hasattr(config, "workerinput"):  # a process of pytest-xdist sends its reports to the controller
+        config.pluginmanager.register(Watcher())
 
 
 @pytest.hookimpl(wrapper=True)

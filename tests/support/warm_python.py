@@ -127,7 +127,7 @@ def forking(folder: Path, *, at_once: bool = False) -> Iterator[None]:
 
 @pytest.fixture(scope="session", autouse=True)
 def forks(request: pytest.FixtureRequest) -> Iterator[None]:
-    has_many_tests = request.config.getoption("forks", 0) > 0
+    has_many_tests = hasattr(request.config, "workerinput")  # in a process of pytest-xdist
     with forking(ROOT, at_once=has_many_tests):  # so that the first of them need not wait for it
         yield
 

@@ -47,22 +47,6 @@ def test_marked(failures):
     tries[failures] += 1
     assert tries[failures] > failures
 """
-OUTCOMES = """
-import os, warnings, pytest
-
-@pytest.fixture(scope="session")
-def server():
-    yield
-    open(f"stopped-{__name__}", "x").close()
-
-def test_passes(server):
-    open(f"ran-{__name__}", "x").close()
-    warnings.warn("it is old")
-
-def test_fails(server):
-    print("output of", __name__)
-    assert 1 + 1 == 3
-"""
 
 
 @pytest.fixture(autouse=True)
@@ -73,13 +57,14 @@ def plain(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run(pytester: pytest.Pytester, *words: str) -> pytest.RunResult:
-    ours = ("-ptests.support.tools", "-ptests.support.forked_run")
-    return pytester.runpytest_subprocess("-q", "--strict-markers", "-pxdist", "-prerunfailures", *ours, *words)
+    return pytester.runpytest_subprocess(
+        "-q", "--strict-markers", "-pxdist", "-prerunfailures", "-ptests.support.tools", *words
+    )
 
 
 def test_without_tools_a_run_passes_and_its_last_line_says_what_to_install(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(test_tools=TOOLS, test_whole_file=WHOLE_FILE)
-    result = run(pytester, "--forks=2")
+    result = run(pytester, "-n2")
     assert result.ret == 0
     assert result.outlines[-2].startswith("1 passed, 6 skipped")
     assert result.outlines[-1] == (
@@ -98,31 +83,12 @@ def test_if_tools_are_required_a_missing_one_is_a_failure(
     result.stdout.fnmatch_lines(["*a tool is missing*fix: install npm", "the registry does not answer"])
 
 
-def test_a_run_in_forks_names_each_second_try(pytester: pytest.Pytester, pytestconfig: pytest.Config) -> None:
+def test_a_parallel_run_names_each_second_try(pytester: pytest.Pytester, pytestconfig: pytest.Config) -> None:
     pytester.makepyfile(test_tries=TRIES)
     [summary_option] = [option for option in pytestconfig.getini("addopts") if option.startswith("-r")]
-    result = run(pytester, "--forks=1", summary_option)
+    result = run(pytester, "-n1", summary_option)
     assert sorted(line.partition(" - ")[0] for line in result.outlines if line.startswith(("RERUN", "FAILED"))) == [
         "FAILED test_tries.py::test_marked[2]",
         "RERUN test_tries.py::test_marked[1]",
         "RERUN test_tries.py::test_marked[2]",
     ]
-
-
-def test_forks_run_each_test_once_report_all_of_it_and_stop_their_fixtures(pytester: pytest.Pytester) -> None:
-    pytester.makepyfile(test_a=OUTCOMES, test_b=OUTCOMES, test_c=OUTCOMES)
-    result = run(pytester, "--forks=2")
-    assert result.ret == pytest.ExitCode.TESTS_FAILED
-    result.assert_outcomes(passed=3, failed=3, warnings=3)
-    outputs = sorted(line for line in result.outlines if line.startswith("output of"))
-    assert outputs == ["output of test_a", "output of test_b", "output of test_c"]
-    result.stdout.fnmatch_lines(["E*assert (1 + 1) == 3", "*UserWarning: it is old"])
-    assert len(list(pytester.path.glob("stopped-*"))) == 3
-
-
-@pytest.mark.parametrize("exit_code", [0, 7])
-def test_a_fork_that_dies_fails_the_run(pytester: pytest.Pytester, exit_code: int) -> None:
-    pytester.makepyfile(f"import os\ndef test_dies(): os._exit({exit_code})\ndef test_next(): ...")
-    result = run(pytester, "--forks=2")
-    assert result.ret == pytest.ExitCode.TESTS_FAILED
-    result.stdout.fnmatch_lines([f"*a fork has ended with code {exit_code} in *::test_dies; 2 tests have not run*"])

@@ -46,8 +46,8 @@ def test_a_run_beside_busy_programs(pytester: pytest.Pytester, monkeypatch, sele
             busy = running.enter_context(subprocess.Popen(["nice", "-n19", "sh", "-c", "while :; do :; done"]))
             running.callback(busy.kill)
             os.sched_setaffinity(busy.pid, [core])
-        plugins = ("-ptests.runs.overload", "-ptests.support.forked_run")
-        result = pytester.runpytest_subprocess(*plugins, "--forks=1", "-k", selected)
+        plugins = ("-ptests.runs.overload", "-pxdist")
+        result = pytester.runpytest_subprocess(*plugins, "-n1", "-k", selected)
 
     assert result.ret == pytest.ExitCode.TESTS_FAILED
     result.stdout.fnmatch_lines(["TIMED OUT *::test_waits - the machine was overloaded: load *other programs took*"])
