@@ -19,6 +19,9 @@ from redbroker.client.types import ConsumerRecord
 from redbroker.engine.metadata.topic import check_name
 from redbroker.machines.subscriptions import compile_pattern
 
+pytestmark = pytest.mark.slow
+
+
 PICKLED_BY_0_8 = (
     b"\x80\x02credbroker.app.retries\nRetry\nq\x00)\x81q\x01]q\x02"
     b"(K\x03X\x03\x00\x00\x00expq\x03G?\xf0\x00\x00\x00\x00\x00\x00G@r\xc0\x00\x00\x00\x00\x00G@\x00\x00\x00\x00\x00\x00\x00"
@@ -117,7 +120,6 @@ def test_a_cause_is_truncated_and_may_contain_any_text() -> None:
     assert len(headers["redbroker-cause"] or b"") <= 1_000
 
 
-@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from(["redbroker-attempt", "redbroker-due-ms", "redbroker-origin"]), st.binary())))
 def test_invalid_headers_are_ignored(headers: list[tuple[str, bytes]]) -> None:
     record = FIRST._replace(headers=headers)
@@ -136,7 +138,6 @@ def test_retry_topics_contain_the_name_of_the_group() -> None:
     assert choose_retry_topic("orders", "data/x:y", 2).startswith("orders.data-x-y.")
 
 
-@pytest.mark.slow
 @given(TOPICS | st.just("t" * 249), NAMES | st.just("g" * 300), st.integers(1, 20))
 def test_the_pattern_matches_all_retry_topics_of_a_group(topic: str, group: str, attempt: int) -> None:
     name = choose_retry_topic(topic, group, attempt)

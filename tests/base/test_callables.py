@@ -7,6 +7,9 @@ from types import ModuleType
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
+
 PROGRAM = """
 import functools, os, queue
 from dataclasses import dataclass

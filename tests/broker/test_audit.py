@@ -37,6 +37,9 @@ from tests.support.failures import paused
 from tests.support.waiting import until
 from tests.support.worker import DirectWorker, only
 
+pytestmark = pytest.mark.slow
+
+
 ALICE = Session("10.0.0.7", "User:alice", "external")
 
 

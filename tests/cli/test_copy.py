@@ -20,6 +20,8 @@ from tests.support.engines import engine_on
 from tests.support.servers import Server
 from tests.support.transactions import TransactionalProducer
 
+pytestmark = pytest.mark.slow
+
 
 def records(topic: str, *words: str) -> list[dict[str, Any]]:
     """The records of a topic, sorted by partition and offset."""
@@ -27,7 +29,6 @@ def records(topic: str, *words: str) -> list[dict[str, Any]]:
     return sorted(found, key=lambda each: (each["partition"], each["offset"]))
 
 
-@pytest.mark.slow
 def test_records_and_configs_are_the_same_in_another_storage(storage: Server, redis7: Server, tmp_path: Path) -> None:
     command("topic", "create", "orders", "-p", "3", "-c", "retention.ms=-1", "-c", "max.message.bytes=70000")
     file = tmp_path / "lines"

@@ -14,6 +14,9 @@ from tests.support.retry_topics import TOPICS, fill_retry_topics
 from tests.support.servers import Server
 from tests.support.teams import running_teams
 
+pytestmark = pytest.mark.slow
+
+
 FOOTER = "2 retry topics folded; --no-fold shows all topics"
 
 
@@ -83,7 +86,6 @@ def test_a_pipe_is_folded_only_on_request(line: str) -> None:
     assert read_lines(*line.split(), "--fold")[-1] == FOOTER
 
 
-@pytest.mark.slow
 def test_with_a_login_only_what_the_user_may_see_is_folded(tmp_path: Path) -> None:
     async def fill(storage_url: str) -> None:
         async with Connection(storage_url) as connection:

@@ -22,6 +22,9 @@ from redbroker.client.errors import SerializationError
 from redbroker.client.types import ConsumerRecord
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
+
 REMOTE = b"00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"
 EXPORTER = InMemorySpanExporter()
 

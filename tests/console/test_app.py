@@ -11,6 +11,8 @@ from redbroker.console.pages import topics
 from redbroker.console.rendering import HERE
 from tests.support.console import Site
 
+pytestmark = pytest.mark.slow
+
 
 async def fill(connection: Connection) -> None:
     """Create a topic with one message."""

@@ -23,6 +23,9 @@ from tests.support.console import Site
 from tests.support.repetitions import quick_and_long
 from tests.support.streams import until_settled
 
+pytestmark = pytest.mark.slow
+
+
 PAGES_MAX = 90
 PHONE = {"width": 390, "height": 800}
 PAGE_BYTES_MAX = 1_000_000

@@ -12,6 +12,8 @@ from tests.support.programs import build_warm_command
 from tests.support.repetitions import in_long
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
 
 def start(line: str, url: str = "redis://127.0.0.1:1", settings: str = "project.settings") -> subprocess.Popen[bytes]:
     variables = {"DJANGO_SETTINGS_MODULE": settings, "REDBROKER_STORAGE_URL": url}

@@ -21,6 +21,8 @@ from tests.support.rewriting_proxy import proxy_to
 from tests.support.servers import Server
 from tests.support.storages import opened
 
+pytestmark = pytest.mark.slow
+
 
 def record_scripts(storage: Any, monkeypatch: pytest.MonkeyPatch) -> list[Script]:
     """Return a list that gets each script that `storage.run` sends from now on."""
@@ -39,7 +41,6 @@ def begin(calls: JoinedCalls, key: bytes, job_id: str = "a", **options: Any) -> 
     return calls.run("begin_unique", (key,), (job_id, 7, ""), **options)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("in_memory", [False, True])
 @pytest.mark.parametrize("seed", range(5))
 async def test_drawn_calls_end_as_they_do_alone(storage: RedisStorage, in_memory: bool, seed: int) -> None:

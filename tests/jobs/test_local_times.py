@@ -12,6 +12,9 @@ from hypothesis import strategies as st
 from redbroker.jobs.local_times import find_next_time
 from tests.support.repetitions import quick_examples
 
+pytestmark = pytest.mark.slow
+
+
 DAY = 86_400
 MINUTE = timedelta(minutes=1)
 ZONES = sorted(available_timezones())

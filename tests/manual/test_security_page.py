@@ -16,11 +16,13 @@ from tests.support.command import command
 from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server, free_port
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = Path(__file__).parents[2] / "docs" / "guides" / "security.md"
 DETAILS = PAGE.parents[1] / "reference" / "details" / PAGE.name
 
 
-@pytest.mark.slow
 @pytest.mark.needs("kcat", "openssl")
 @pytest.mark.parametrize("all_in_shell", quick_and_long(False, True))
 def test_ten_commands_lead_to_tls_a_login_and_permissions(

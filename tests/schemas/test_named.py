@@ -12,6 +12,9 @@ from pydantic import create_model
 from redbroker import Avro
 from tests.support.schemas import orders_with, record, with_schema
 
+pytestmark = pytest.mark.slow
+
+
 NAMES = "DoorOpened", "DoorClosed"
 TAGGED = [record(name, kind="string") for name in NAMES]
 DEFAULTS = [record(name, op=("string", name[4])) for name in NAMES]

@@ -15,7 +15,7 @@ from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 @pytest.fixture(params=["redis", "kafka"])

@@ -17,6 +17,9 @@ from tests.support.clusters import Sentinels, a_sentinel
 from tests.support.command import command
 from tests.support.servers import Server, wait_until
 
+pytestmark = pytest.mark.slow
+
+
 SECRET = "Zq7#xK9%Wv:2@Jh/5 Rt&8=Lp+3'Yd$6"
 UNESCAPED = "Zq7#xK9%Wv:2@Jh/5?Rt&8=Lp+3"
 """A URL with this password is rejected, because of the `?`."""
@@ -48,7 +51,6 @@ def secured() -> Iterator[Server]:
         yield server
 
 
-@pytest.mark.slow
 def test_a_worker_shows_no_password(secured: Server, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     file = tmp_path / "password"
     file.write_text(SECRET)

@@ -15,6 +15,8 @@ from redbroker.engine.groups.outage_reports import FRESH_MS, OUTAGES_MAX, Report
 from redbroker.machines.member_label import build_label
 from redbroker.machines.share_group import ShareHeartbeat
 
+pytestmark = pytest.mark.slow
+
 
 class Member:
     """A member of the queue `mails`, whose outages a test sets."""

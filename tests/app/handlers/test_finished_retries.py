@@ -15,6 +15,8 @@ from tests.support.servers import Server
 from tests.support.signs import until_called
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def service(url: str, topic: str = "orders", group: str = "billing") -> tuple[RedBroker, list[str]]:
     """An app whose handler succeeds at the second attempt, but not for the order `slow`."""

@@ -16,10 +16,12 @@ from tests.support.outbox_service import METADATA, column
 from tests.support.outbox_tenants import create_tables, start_relay, stop_relay
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 TENANT = contextvars.ContextVar("tenant", default="Shared")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("driver", POSTGRES_DRIVERS)
 @pytest.mark.parametrize("chosen_by", ["SET LOCAL", "SET", "an event"])
 async def test_the_events_of_all_tenants_go_to_the_table_of_the_relay(
@@ -71,7 +73,6 @@ def test_the_tenant_of_the_thread_does_not_choose_the_table(engine: sa.Engine) -
     assert column(engine, "SELECT event_id FROM public.redbroker_outbox") == [event_id]
 
 
-@pytest.mark.slow
 def test_the_events_of_a_tenant_of_django_go_to_the_shared_table(url: sa.URL, engine: sa.Engine) -> None:
     create_tables(engine, "public", "acme")
     program = """
@@ -106,7 +107,6 @@ def test_without_a_shared_table_a_tenant_needs_a_relay_of_its_own(
     assert [add("acme")] == column(engine, "SELECT event_id FROM public.redbroker_outbox")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("schemas", "used"), [(("shop", "acme"), "shop"), (("public", "shop", "acme"), "public")])
 async def test_the_translated_schema_of_the_engine_counts_if_search_path_finds_no_table(
     engine: sa.Engine, schemas: tuple[str, ...], used: str
@@ -165,7 +165,6 @@ async def test_a_relay_warns_if_it_does_not_read_the_outbox_that_the_map_of_its_
         await until(lambda: ENGINE_MAP_IS_IGNORED.format(translated="unread", shared="public") in caplog.messages)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("relay", ["runs", "restarts", "restarts during VACUUM", "restarts without statistics"])
 async def test_a_tenant_with_a_relay_keeps_its_table(engine: sa.Engine, relay: str) -> None:
     create_tables(engine, "public", "acme", "zenith")
@@ -195,7 +194,6 @@ async def test_a_tenant_with_a_relay_keeps_its_table(engine: sa.Engine, relay: s
     TENANT.reset(token)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("driver", POSTGRES_DRIVERS)
 async def test_one_outbox_needs_one_statement_until_tenants_come(url: sa.URL, engine: sa.Engine) -> None:
     """The shared table has no relay, and that of `zenith` has not started yet."""

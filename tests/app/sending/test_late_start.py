@@ -23,6 +23,8 @@ from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import WorkerProcess
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -170,7 +172,6 @@ async def test_a_hook_that_needs_redis_ends_before_the_block_begins(redis, engin
         await until(lambda: shop.events == ["hook", "tea"])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("only_sends", [False, True])
 async def test_a_script_has_the_result_of_a_start_that_has_waited(redis, engine, only_sends) -> None:
     shop = Shop(redis.url, engine)
@@ -338,7 +339,6 @@ async def test_only_records_outside_of_the_outbox_are_reported_as_missing(redis,
         await asyncio.to_thread(redis.start)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("away", ["worker", "redis"])
 async def test_events_follow_through_a_worker(redis, engine, away) -> None:
     redis.options = ("--appendonly", "yes", "--appendfsync", "always")
@@ -358,7 +358,6 @@ async def test_events_follow_through_a_worker(redis, engine, away) -> None:
             await until(lambda: shop.events == ["tea"])
 
 
-@pytest.mark.slow
 async def test_without_an_outbox_the_start_waits_for_the_redis_of_a_worker(redis, caplog) -> None:
     redis.options = ("--appendonly", "yes", "--appendfsync", "always")
     redis.start()

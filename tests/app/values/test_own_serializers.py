@@ -11,6 +11,8 @@ import pytest
 from redbroker import Consumer, Context, RedBroker, Retry, SerializationError
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
 
 class Point:
     """JSON cannot encode it. The bytes of Point(64, …) begin with @, which has a meaning in the state of streams."""
@@ -64,7 +66,6 @@ async def test_blocking_sends_store_their_bytes(valkey: Server) -> None:
     assert (found.key, found.value) == (b"\0\0\0\0\0\0\0\7", b"\1\2")
 
 
-@pytest.mark.slow
 async def test_a_table_is_joined_with_keys_that_have_other_bytes() -> None:
     app = RedBroker(application_id="map")
     app.topic("places", partitions=4, **POINTS)

@@ -24,6 +24,9 @@ from redbroker.wire.records import Record, build_batch
 from tests.support.queue_calls import ARGUMENTS, ID, Call, Team
 from tests.support.worker import DirectWorker, a_batch, only
 
+pytestmark = pytest.mark.slow
+
+
 CALLS = [name for name in vars(Calls) if not name.startswith("_")]
 SENDING = {"add", "add_many", "register", "register_many"}
 SENDING |= {"open_set", "add_members", "close_set", "read_unsent", "mark_sent"}
@@ -451,7 +454,6 @@ async def test_no_team_takes_over_a_result_that_was_stored_without_a_queue(shop:
     assert (await shop.call("read"), await shop.engine.results.find_queue(ID)) == (None, "")
 
 
-@pytest.mark.slow
 async def test_removing_jobs_keeps_no_long_ids_and_decodes_a_limited_amount(shop: Team) -> None:
     ids = [f"{number:016}" for number in range(6)]
     for id, headers in (("x" * 1_000, 0), ("f" * 16, 250_000), *((each, 200_000) for each in ids)):

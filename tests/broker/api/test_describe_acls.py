@@ -11,6 +11,9 @@ from redbroker.broker.api import create_acls, delete_acls, describe_acls
 from redbroker.security.acls import AclBinding
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
+
 Creation = create_acls.API.request.struct("creations")
 Filter = delete_acls.API.request.struct("filters")
 

@@ -6,6 +6,7 @@ import time
 from typing import Any
 
 import anyio
+import pytest
 
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.describe_quorum import API
@@ -14,6 +15,9 @@ from redbroker.settings.config import Settings
 from tests.support.quorum import Quorum
 from tests.support.servers import Server
 from tests.support.worker import DirectWorker, only
+
+pytestmark = pytest.mark.slow
+
 
 TIMEOUT_S = 10
 

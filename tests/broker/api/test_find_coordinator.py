@@ -9,6 +9,9 @@ from redbroker.broker.api.find_coordinator import API
 from tests.broker.api.calls import quick_at_both_ends
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
+
 SHARE_KEY = "my:group:AAAAAAAAAAAAAAAAAAAAAA:0"
 
 

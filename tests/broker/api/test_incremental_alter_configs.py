@@ -10,6 +10,9 @@ from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.incremental_alter_configs import API
 from tests.support.worker import DirectWorker
 
+pytestmark = pytest.mark.slow
+
+
 RESOURCE = API.request.struct("resources")
 ENTRY = API.request.struct("resources.configs")
 TOPIC = 2

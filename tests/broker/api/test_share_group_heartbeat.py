@@ -16,6 +16,8 @@ from redbroker.machines.share_group import ShareHeartbeat
 from tests.broker.api.calls import assigned
 from tests.support.worker import DirectWorker, only
 
+pytestmark = pytest.mark.slow
+
 
 async def beat(worker: DirectWorker, member: str, epoch: int, *topics: str, **fields: Any) -> Any:
     """Send a heartbeat. A member that joins subscribes to `topics`."""

@@ -17,6 +17,9 @@ from redbroker.broker.api import fetch
 from redbroker.broker.state.fetch_sessions import EPOCH_MAX, FetchSessions
 from tests.support.repetitions import quick_and_long
 
+pytestmark = pytest.mark.slow
+
+
 Request = fetch.API.Request
 Topic = fetch.API.request.struct("topics")
 Partition = fetch.API.request.struct("topics.partitions")

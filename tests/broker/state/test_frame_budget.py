@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.broker.state.frame_budget import FrameBudget
+
+pytestmark = pytest.mark.slow
 
 
 class Paused:

@@ -19,6 +19,9 @@ from tests.support.console import Site, allow, as_alice
 from tests.support.repetitions import quick_and_long
 from tests.support.servers import wait_until
 
+pytestmark = pytest.mark.slow
+
+
 EIGHT_MS = 1_768_464_000_000
 """2026-01-15 08:00 UTC."""
 
@@ -174,7 +177,6 @@ def test_each_right_shows_its_part(guarded: Site) -> None:
         assert as_alice(guarded, "POST", path, {"value": "x"}).status_code == 403
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("count", quick_and_long(3_000, 30_000))
 def test_a_person_finds_a_message_among_many_opens_it_and_copies_it(
     site: Site, tab: Any, monkeypatch: pytest.MonkeyPatch, count: int
@@ -195,7 +197,6 @@ def test_a_person_finds_a_message_among_many_opens_it_and_copies_it(
     assert tab.evaluate("navigator.clipboard.readText()") == '{\n  "order": 123\n}'
 
 
-@pytest.mark.slow
 def test_a_search_can_be_stopped_and_continued(site: Site, tab: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     whole = scanning.Scan.read_page
 
@@ -218,7 +219,6 @@ def test_a_search_can_be_stopped_and_continued(site: Site, tab: Any, monkeypatch
     assert orders(tab.locator("#rows").inner_text()) == [5]
 
 
-@pytest.mark.slow
 def test_new_messages_appear_at_the_top_until_the_view_is_paused(site: Site, tab: Any) -> None:
     site.run(filled(3))
     tab.goto("/topics/orders")
@@ -241,7 +241,6 @@ def test_new_messages_appear_at_the_top_until_the_view_is_paused(site: Site, tab
     tab.get_by_text("while paused").wait_for()
 
 
-@pytest.mark.slow
 def test_times_are_those_of_the_browser(site: Site, chromium: Any) -> None:
     site.run(filled(100))
     context = chromium.new_context(base_url=site.url, timezone_id="Asia/Tokyo")

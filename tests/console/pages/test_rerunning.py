@@ -17,6 +17,9 @@ from tests.support.console import Site, allow, as_alice
 from tests.support.servers import wait_until
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 PAGE = "/dead-letters/orders.dlq"
 TO_GROUP = "Send back to only the group that failed"
 

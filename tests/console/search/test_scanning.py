@@ -23,6 +23,8 @@ from tests.support.log_transactions import LogWriter
 from tests.support.repetitions import seeds
 from tests.support.servers import Server
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def engine(valkey: Server) -> AsyncIterator[Engine]:
@@ -65,7 +67,6 @@ def places(found: list[Match]) -> list[tuple[int, int]]:
     return [(partition, record.offset) for partition, record in found]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("backwards", [True, False])
 @pytest.mark.parametrize("seed", seeds(quick=1, total=2))
 async def test_pages_have_each_message_once(
@@ -176,7 +177,6 @@ async def test_the_newest_messages_of_a_topic_with_large_values_need_few_bytes(e
     assert reading.nbytes < 9_000_000
 
 
-@pytest.mark.slow
 async def test_batches_with_many_messages_or_100_mb_open_quickly(engine: Engine) -> None:
     """The event loop serves all users, and a process that it blocks for 20 s ends."""
     topic = await engine.topics.create("orders", 3)

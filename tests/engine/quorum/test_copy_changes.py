@@ -17,6 +17,9 @@ from redbroker.settings.config import Settings
 from tests.support.quorum import Quorum
 from tests.support.servers import Server, free_port, started
 
+pytestmark = pytest.mark.slow
+
+
 WRITERS = 5
 
 
@@ -26,7 +29,6 @@ def records(master: Server) -> int:
     return sum(int(master.command("HGET", key, "next")) for key in keys)
 
 
-@pytest.mark.slow
 def test_the_master_changes_under_load_without_loss(quorum: Quorum) -> None:
     async def work() -> tuple[int, float]:
         sent = 0

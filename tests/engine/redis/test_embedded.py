@@ -21,6 +21,8 @@ from redbroker.engine.redis.embedded import EmbeddedServer, find_server_binary
 from redbroker.engine.storage import StorageError
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def folder(tmp_path):

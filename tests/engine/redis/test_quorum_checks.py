@@ -16,6 +16,9 @@ from redbroker.machines.quorum.voter import Entry
 from tests.support.quorum import Quorum
 from tests.support.storages import opened
 
+pytestmark = pytest.mark.slow
+
+
 VOTERS = {1: "a:6400", 2: "b:6400", 3: "c:6400"}
 COPIES = ("a:1", "b:1", "c:1")
 SHARD = Shard("a:1", COPIES, dict.fromkeys(COPIES, "run id"))

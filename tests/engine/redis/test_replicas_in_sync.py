@@ -24,6 +24,9 @@ from tests.support.repetitions import in_real_time
 from tests.support.servers import free_port
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 SET = "redbroker cluster config --set min.insync.replicas=2"
 UNSET = "redbroker cluster config --unset min.insync.replicas"
 
@@ -53,7 +56,6 @@ async def test_a_refusal_names_the_line_with_which_writes_continue_in_every_proc
                 assert UNSET in text
 
 
-@pytest.mark.slow
 async def test_an_app_with_a_schedule_waits_at_its_start_for_a_replica(caplog: pytest.LogCaptureFixture) -> None:
     with a_master(1) as (master, replica):
         app = RedBroker(master.url, delivery_timeout_ms=300, storage_timeout_ms=1_000)
@@ -101,7 +103,6 @@ async def test_a_promoted_replica_does_not_leave_because_one_reply_is_late(monke
                 assert await put(engine, timeout_ms=900) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("refreshed", [False, True], ids=["the topology is old", "the topology lacks it"])
 async def test_a_replica_that_has_left_may_be_promoted_while_nothing_is_written(refreshed: bool) -> None:
     """The master was isolated meanwhile. When it is back, the third copy still follows it for a moment."""
@@ -132,7 +133,6 @@ async def test_a_replica_that_hangs_leaves_and_is_waited_for_when_it_is_back(mon
             assert await rejected(engine)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("known", [True, False], ids=["it has left", "the process has never seen it"])
 @pytest.mark.parametrize("writes", [None, in_real_time("the replica has a second to join", 10)])
 async def test_a_replica_that_is_back_is_waited_for_at_once(

@@ -23,6 +23,8 @@ from tests.support.s3 import S3Server
 from tests.support.servers import wait_until
 from tests.support.waiting import ATTEMPTS
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["folder", "s3"])
 def bucket(request: pytest.FixtureRequest, tmp_path: Path) -> Bucket:
@@ -43,7 +45,6 @@ async def listed(bucket: Bucket, prefix: str = "", after: str = "") -> list[list
     return [page async for page in bucket.list(prefix, after)]
 
 
-@pytest.mark.slow
 async def test_ranges_of_an_object_are_read(bucket: Bucket) -> None:
     data = bytes(range(256)) * 4096 * 8  # more than the parts in which obstore would upload it by default
     await bucket.put("log/1", memoryview(bytearray(data)))
@@ -114,7 +115,6 @@ async def test_a_folder_keeps_no_empty_directories(tmp_path: Path) -> None:
     assert os.listdir(tmp_path) == []
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("whole_folder", [False, True])
 def test_a_process_that_was_killed_while_it_wrote_a_file_leaves_nothing(tmp_path: Path, whole_folder: bool) -> None:
     program = f"""
@@ -240,7 +240,6 @@ async def fewest_requests(
     return fewest
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["away", "busy", "silent"])
 async def test_a_server_that_fails_is_a_passing_error(
     s3: S3Server, bad: BadBucket, fault: Fault, monkeypatch: pytest.MonkeyPatch
@@ -271,7 +270,6 @@ async def test_a_read_is_sent_again(
     assert await fewest_requests(bad, Bucket(s3.url), fault, 100, data[100:250_000], 2, share=0.5) == 2
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["away", "busy"])
 async def test_an_upload_is_sent_again(s3: S3Server, bad: BadBucket, fault: Fault) -> None:
     bucket = Bucket(s3.url)

@@ -19,6 +19,8 @@ from tests.support.tiered import LOCAL_NOTHING, TIERED, copied_topic, copy, loca
 from tests.support.transactions import TransactionalProducer
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 async def names(engine: Engine, topic: Topic, key: str = "objects") -> list[LogObject]:
     """The objects that Redis lists, or those that will be deleted (`waste`)."""

@@ -20,6 +20,8 @@ from tests.support.servers import Server
 from tests.support.slow_link import slow_link
 from tests.support.tiered import LOCAL_NOTHING, copied_topic, copy, in_bucket, local_range, put, read_all, tiered_engine
 
+pytestmark = pytest.mark.slow
+
 
 class Slow:
     """Counts the requests to the bucket, and delays each."""
@@ -109,7 +111,6 @@ async def test_a_large_batch_reaches_an_app_in_pieces(engine: Engine, valkey: An
         assert [record.value for record in iter_records(result.batches[0].batch)] == [value]
 
 
-@pytest.mark.slow
 async def test_redis_keeps_the_connection_of_an_app_with_a_slow_link(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -17,6 +17,9 @@ from redbroker.engine.tier.owner import Owner
 from redbroker.engine.tier.snapshots import DAY_MS, HOUR_MS, Snapshot, Snapshots, select_superfluous
 from tests.support.tiered import TIERED, put, snapshots
 
+pytestmark = pytest.mark.slow
+
+
 NOW_MS = 1_800_000_000_000
 
 
@@ -92,7 +95,6 @@ def test_later_versions_may_add_lines_and_a_newer_format_is_rejected() -> None:
             Snapshot.read(damaged)
 
 
-@pytest.mark.slow
 def test_old_snapshots_are_thinned_out_and_the_newest_stays() -> None:
     kept: list[int] = []
     for minute in range(9 * 24 * 60):

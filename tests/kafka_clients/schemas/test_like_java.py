@@ -13,6 +13,8 @@ from tests.kafka_clients.schemas import referee
 from tests.support import kafka_jars
 from tests.support.tools import fetched
 
+pytestmark = pytest.mark.slow
+
 
 async def check_all(cases: list[referee.Case], registry: Registry) -> None:
     for at, case in enumerate(cases):

@@ -18,7 +18,7 @@ from tests.operations.trace.test_timeline import build_shop, list_states
 from tests.operations.trace.tracing import trace
 from tests.support.servers import Server
 
-pytestmark = pytest.mark.virtual_time
+pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 
 def build_mailer(url: str) -> RedBroker:
@@ -32,7 +32,6 @@ def build_mailer(url: str) -> RedBroker:
     return app
 
 
-@pytest.mark.slow
 async def test_only_the_jobs_that_were_emptied_are_cancelled(valkey: Server) -> None:
     sender = RedBroker(valkey.url)
     mails = sender.queue("mails", value=str, partitions=1)
@@ -68,7 +67,6 @@ async def test_a_deleted_topic_with_failures_is_noted(valkey: Server, deleted_to
     assert note.startswith(f"The topic {deleted_topic} was deleted.")
 
 
-@pytest.mark.slow
 async def test_a_corrected_record_is_not_done_because_another_one_was_repaired(valkey: Server) -> None:
     operator = RedBroker(valkey.url)
     async with operator.sending():
@@ -87,7 +85,6 @@ async def test_a_corrected_record_is_not_done_because_another_one_was_repaired(v
     assert timeline.lines[0].outcomes[0].detail == "It was resent with a corrected value, as orders:0:2."
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("alert", ["bad", "an order has failed"])
 @pytest.mark.parametrize(("attempts", "state"), [(1, "dead"), (2, "retrying")])
 async def test_passed_on_headers_of_a_dead_letter_make_a_record_of_its_own(

@@ -16,6 +16,9 @@ from redbroker.wire.partitioner import choose_partition
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
+pytestmark = pytest.mark.slow
+
+
 S = timedelta(seconds=1)
 
 
@@ -79,7 +82,6 @@ async def test_a_key_in_a_partition_of_the_clients_choice_is_found() -> None:
         assert [each async for each in app.query("spend").items()] == [("u1", 7)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("windows", [tumbling(S), hopping(2 * S, S), sliding(S), session(S)], ids=str)
 @pytest.mark.virtual_time
 async def test_a_query_returns_the_windows_that_the_operation_has_put_out(windows: Windows) -> None:
@@ -146,7 +148,6 @@ def test_blocking_queries_in_a_synchronous_test_and_its_handlers() -> None:
         assert days.windows("u1", first_ms=1) == {}
 
 
-@pytest.mark.slow
 async def test_blocking_queries_start_a_reader_that_does_not_run(valkey: Server) -> None:
     expected = {f"u{number}": number for number in range(5_000)}  # more than a page in each partition
     async with shop(valkey.url) as app:

@@ -20,6 +20,9 @@ from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
+
 LONG_AGO = datetime(2001, 1, 1, tzinfo=UTC)
 TWICE = Retry(attempts=2, backoff_s=0.01)
 
@@ -64,7 +67,6 @@ async def list_set_keys(engine: Any) -> list[bytes]:
 async def do_nothing(*_: object) -> None: ...
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("way", ["valkey", "worker", "cluster"])
 async def test_the_final_job_learns_each_outcome(
     request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, way: str
@@ -94,7 +96,6 @@ async def test_the_final_job_learns_each_outcome(
     assert (status.succeeded, status.failed, status.expired, status.cancelled) == (2, 1, 1, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("width", [0, 250])
 async def test_members_keep_their_order(valkey: Server, caplog: pytest.LogCaptureFixture, width: int) -> None:
     scanner = Scanner(valkey.url)
@@ -109,7 +110,6 @@ async def test_members_keep_their_order(valkey: Server, caplog: pytest.LogCaptur
     assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("own_process", [False, True])
 async def test_retried_creators_and_members_add_nothing_twice(valkey: Server, own_process: bool) -> None:
     scanner = Scanner(valkey.url)
@@ -137,7 +137,6 @@ async def test_retried_creators_and_members_add_nothing_twice(valkey: Server, ow
     assert scanner.finals == [[(page, "succeeded") for page in (1, 2, 5, 6, 6, 7)]]
 
 
-@pytest.mark.slow
 async def test_a_retried_handler_finds_its_sets_and_another_record_does_not() -> None:
     scanner = Scanner()
     uploads = scanner.app.topic("uploads", value=int)
@@ -203,7 +202,6 @@ async def test_no_member_of_a_cancelled_set_starts_although_no_process_checks_th
     assert not scanner.runs
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(
     ("owner", "step"),
@@ -222,7 +220,6 @@ async def test_a_step_that_a_process_leaves_out_is_made_up_for(valkey: Server, o
     assert (scanner.runs, len(scanner.finals)) == (Counter(range(20, 40)), 1)
 
 
-@pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize(("removal", "state"), [("empty", "cancelled"), ("delete", "failed")])
 async def test_a_set_does_not_wait_for_removed_members(valkey: Server, removal: str, state: str) -> None:

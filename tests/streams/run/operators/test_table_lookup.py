@@ -18,6 +18,9 @@ from tests.streams.kafka.driver import Driver
 from tests.support.apps import instance_of
 from tests.support.streams import values
 
+pytestmark = pytest.mark.slow
+
+
 HOUR = timedelta(hours=1)
 START_MS = 1_700_000_000_000
 
@@ -94,7 +97,6 @@ async def test_a_grace_for_a_stored_join_is_refused_with_a_fix_that_works(engine
     assert await driver.send("orders", [("a", 1, 4), ("b", 2, 20)]) == [("a", ["Ann", "Rome"], 4)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_backlog", [False, True])
 @pytest.mark.parametrize(("history", "late_row"), [(None, "Bob"), ("1ms", None)])
 async def test_records_whose_row_is_replaced_are_joined_and_counted_with_one_warning(

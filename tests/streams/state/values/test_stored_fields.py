@@ -15,6 +15,9 @@ from redbroker.base.advice import forget_reminders
 from redbroker.client.serializers import make_serializer
 from redbroker.streams.state.values.stored_fields import ChangedClass, add_class_check
 
+pytestmark = pytest.mark.slow
+
+
 STORED = b'{"payments":2,"total":1000}'
 PAYMENTS = ("payments", int, 0)
 
