@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import time
 from functools import partial
 from typing import Any
 
@@ -13,15 +14,21 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
+from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.reader import BACKOFF_PER_MISS_S, BACKOFF_S_MAX, PROBE_S
 from redbroker.engine.shares.shares import Acknowledgement, ShareLimits, SharePartition
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
-from tests.engine.shares.members import GROUP, SETTINGS, SHORT_LOCKS, Member, collect, put
+from tests.engine.shares.members import GROUP, SETTINGS, SHORT_LOCKS, Member, a_record, collect, put
 from tests.support.log_transactions import LogWriter
 from tests.support.servers import Server
 from tests.support.signs import still_waits
+from tests.support.truncation import save_log, truncate_log
 from tests.support.waiting import until
+
+in_virtual_time = pytest.mark.parametrize(
+    "engine", [pytest.param("memory", marks=pytest.mark.virtual_time)], indirect=True
+)
 
 
 async def test_members_share_the_records_of_a_partition(engine: Engine, topic: Topic) -> None:
@@ -394,3 +401,180 @@ async def test_a_member_does_not_wait_if_its_bytes_have_ended_before_the_records
     for number in range(19):
         assert await ann.read(max_bytes=1) == [number]
         assert await ann.reader.wait(ann.partitions, 0.5)
+
+
+async def settle(member: Member) -> None:
+    """Check that a member gets no records, and soon stops asking for some. Use it in virtual time."""
+    for _ in range(4):
+        assert await member.read() == []
+        if not await member.reader.wait(member.partitions, 0.1):
+            return
+    pytest.fail("The member never waits.")
+
+
+@in_virtual_time
+async def test_an_idle_member_sleeps_until_a_record_is_due(engine: Engine, topic: Topic) -> None:
+    ann = Member(engine, topic)
+    await settle(ann)
+    await put(engine, topic, 0)
+    assert await ann.read() == [0]
+    await settle(ann)
+    await ann.say("release", 0)
+    assert await ann.read() == [0]
+    await ann.say("release", 0, delay_ms=1000)
+    await settle(ann)
+    assert await ann.reader.wait(ann.partitions, 1)
+    assert await ann.next(0.1) == [0]
+    await ann.say("accept", 0)
+    await engine.delayed.add(topic, 0, GROUP, a_record(1), int(time.time() * 1000) + 1000, id=new_id(), unique="")
+    await settle(ann)
+    assert await ann.next(1) == [1]
+    await settle(ann)
+
+
+@in_virtual_time
+async def test_a_member_sleeps_while_its_partition_is_full(engine: Engine, topic: Topic) -> None:
+    ann = Member(engine, topic)
+    ann.settings = engine.settings.model_copy(update={"group_share_partition_max_record_locks": 1})
+    await put(engine, topic, 0, 1)
+    assert await ann.read() == [0]
+    await settle(ann)
+
+
+@in_virtual_time
+@pytest.mark.parametrize("new_first", [False, True])
+async def test_records_that_a_read_has_left_come_without_a_wait(engine: Engine, topic: Topic, new_first: bool) -> None:
+    ann = Member(engine, topic)
+    await put(engine, topic, 0, 1)
+    await ann.read()
+    await ann.say("release", 0, 1)
+    if new_first:
+        ann.reader.new_first = True
+        await put(engine, topic, 2)
+        assert await ann.read() == [2]
+    assert await ann.read(1) == [0]
+    assert await ann.read(1) == [1]
+
+
+@in_virtual_time
+async def test_a_member_continues_at_once_after_deleted_records(engine: Engine, topic: Topic) -> None:
+    ann = Member(engine, topic)
+    for number in range(3):
+        await put(engine, topic, number)
+    assert await ann.read(1) == [0]
+    await engine.log.trim([(topic, 0, 2)])
+    await ann.reader.wait(ann.partitions, 0)
+    assert await ann.next(0.1) == [2]
+
+
+@in_virtual_time
+async def test_a_paused_group_gets_no_records_until_it_continues(engine: Engine, topic: Topic) -> None:
+    ann = Member(engine, topic)
+    await put(engine, topic, 0)
+    resume_s = time.monotonic() + 1
+    engine.shares.is_paused = lambda group: time.monotonic() < resume_s
+    assert await ann.read() == []
+    assert not await ann.reader.wait(ann.partitions, 0.1)
+    assert time.monotonic() >= resume_s - 0.9
+    assert await ann.next(2) == [0]
+
+
+@in_virtual_time
+async def test_a_group_begins_in_a_partition_only_if_it_exists(engine: Engine, topic: Topic) -> None:
+    await put(engine, topic, 0)
+    ann = Member(engine, topic, exists=partial(asyncio.sleep, 0, result=False))
+    assert await ann.read() == [ErrorCode.GROUP_ID_NOT_FOUND]
+    assert (await ann.reader.share(topic, 0).describe()).next_offset == -1
+    assert await Member(engine, topic, exists=partial(asyncio.sleep, 0, result=True)).read() == [0]
+
+
+@in_virtual_time
+async def test_the_backlog_follows_other_processes_and_the_partitions_in_use(engine: Engine, topic: Topic) -> None:
+    for time_ms in (1000, 2000, 3000):
+        batch = build_batch([Record(0, time_ms, None, b"1")])
+        await engine.log.append([Append.of(topic, 0, batch)], acks=-1, timeout_ms=5000)
+    ann = Member(engine, topic, keep=True)
+    assert await ann.read(0) == []
+    assert (ann.reader.unread, ann.reader.oldest_ms) == (3, 1000)
+    await ann.reader.share(topic, 0).acquire("ben", ShareLimits(), end=2, max_records=2)
+    await ann.reader.refresh_backlog(ann.partitions)
+    ann.reader.use(ann.partitions)
+    assert (ann.reader.unread, ann.reader.oldest_ms) == (1, 3000)
+    await engine.topics.delete("jobs")
+    await ann.reader.refresh_backlog(ann.partitions)
+    assert ann.reader.unread == 1
+    await ann.reader.close()
+    assert (ann.reader.unread, ann.reader.oldest_ms) == (0, None)
+
+
+@in_virtual_time
+async def test_notified_records_keep_the_limits_of_a_read(engine: Engine, topic: Topic) -> None:
+    ann = Member(engine, topic, partitions=(0, 1))
+    await settle(ann)
+    await put(engine, topic, 0, 1)
+    await put(engine, topic, 2, 3)
+    await put(engine, topic, 4, partition=1)
+    assert [await ann.read(1, whole=True) for _ in range(3)] == [[0, 1], [2, 3], [4]]
+
+
+@in_virtual_time
+@pytest.mark.parametrize(("new_first", "order"), [(False, [0, 1, 2, 3, 4]), (True, [0, 4, 1, 2, 3])])
+async def test_records_that_do_not_fit_come_later_and_lose_no_attempt(
+    engine: Engine, topic: Topic, new_first: bool, order: list[int]
+) -> None:
+    ann = Member(engine, topic, keep=True)
+    for number in range(5):
+        await put(engine, topic, number)
+    await ann.read(3)
+    await ann.say("return", 0, 2)
+    for number in order:
+        assert await ann.read(max_bytes=1) == [number]
+        assert ann.deliveries[0].ranges[0].attempts == 1
+        await ann.say("accept", number)
+        assert (await ann.reader.share(topic, 0).describe()).locked == {}
+        ann.reader.new_first = new_first
+
+
+@in_virtual_time
+@pytest.mark.parametrize("max_bytes", [1, 1000])
+async def test_a_failed_read_is_reported_and_costs_no_attempt(engine: Engine, topic: Topic, max_bytes: int) -> None:
+    async def fail(reads: Any, **options: Any) -> Any:
+        return [KafkaError(ErrorCode.KAFKA_STORAGE_ERROR) for _ in reads]
+
+    ann = Member(engine, topic)
+    await settle(ann)
+    await put(engine, topic, 0)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(engine.log, "read", fail)
+        for _ in range(2):
+            assert await ann.read(max_bytes=max_bytes) == [ErrorCode.KAFKA_STORAGE_ERROR]
+    assert await ann.next(1) == [0]
+    assert ann.deliveries[0].ranges[0].attempts == 1
+
+
+@in_virtual_time
+async def test_a_member_reads_again_what_exceeds_the_limit_of_kept_bytes(
+    engine: Engine, topic: Topic, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("redbroker.engine.shares.reader.SMALL_BYTES", 0)
+    monkeypatch.setattr("redbroker.engine.shares.reader.KEPT_BYTES_MAX", 1)
+    members = [Member(engine, topic, partitions=[partition], keep=True) for partition in (0, 1)]
+    for partition, member in enumerate(members):
+        await put(engine, topic, 0, 1, partition=partition)
+        assert await member.read(1) == [0]
+    assert [member.reader.oldest_ms for member in members] == [None, 1000]
+    for member in members:
+        assert await member.next(0.1) == [1]
+
+
+@pytest.mark.parametrize("engine", ["valkey"], indirect=True)
+async def test_records_that_were_read_before_a_failover_are_not_delivered(engine: Engine, topic: Topic) -> None:
+    ann = Member(engine, topic, keep=True)
+    name = ann.reader.share(topic, 0).partition.name
+    await put(engine, topic, 0)
+    await save_log(engine.storage, name)
+    await put(engine, topic, 1)
+    assert await ann.read(1) == [0]
+    await truncate_log(engine.storage, name)
+    await put(engine, topic, 2)
+    assert await ann.next() == [2]
