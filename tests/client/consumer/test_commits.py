@@ -20,7 +20,7 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.reconciliation import LEAVE
 from tests.support.errors import raises_code
-from tests.support.reading import FIRST, orders, reader, values
+from tests.support.reading import FIRST, append, committed, orders, reader, values
 from tests.support.signs import until_called
 from tests.support.through import FIRST_EPOCH
 from tests.support.waiting import until
@@ -268,3 +268,102 @@ async def test_a_permanent_error_is_raised_at_once(connection: Connection, monke
         with pytest.raises(KafkaError, match="no"):
             await consumer.commit()
         assert fail.await_count == 1
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("code", "timeout_ms"), [(ErrorCode.COORDINATOR_NOT_AVAILABLE, None), (ErrorCode.REQUEST_TIMED_OUT, 2_000)]
+)
+async def test_a_commit_that_never_succeeds_raises_and_stays_due(
+    connection: Connection, code: ErrorCode, timeout_ms: int | None
+) -> None:
+    await orders(connection, b"a")
+    outage = KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE, "not now")
+    done_offsets = {FIRST: 1, TopicPartition("revoked", 0): 1}
+    async with reader(connection, "orders", **MANUAL) as consumer:
+        assert await values(consumer, 1) == [b"a"]
+        with mock.patch.object(connection.engine.offsets, "commit", side_effect=outage), raises_code(code):
+            await consumer.commit(timeout_ms=timeout_ms)
+        assert consumer.commits.reruns == {"failed_commit": 1}
+        assert consumer.commits.last_error is outage
+        assert len(consumer.commits.list_due_steps(done_offsets)) == 1
+        assert not consumer.commits.has_commit(FIRST)
+        await consumer.commit()
+        assert consumer.commits.list_due_steps(done_offsets) == []
+        assert consumer.commits.has_commit(FIRST)
+        assert not consumer.commits.last_error
+
+
+@pytest.mark.virtual_time
+async def test_commits_keep_their_order_behind_a_slow_one(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await orders(connection, b"a")
+    store = connection.engine.offsets.commit
+
+    async def store_slowly(*arguments: Any, **fields: Any) -> Any:
+        await asyncio.sleep(1)
+        return await store(*arguments, **fields)
+
+    monkeypatch.setattr(connection.engine.offsets, "commit", store_slowly)
+    async with reader(connection, **MANUAL) as consumer:
+        consumer.commit_nowait({FIRST: 1})
+        await asyncio.sleep(0.1)
+        await consumer.commit_nowait({FIRST: 2})
+        assert await committed(connection, "billing") == {FIRST: 2}
+
+        consumer.commit_nowait({FIRST: 3})
+        await asyncio.sleep(0.1)
+        consumer.commit_nowait({FIRST: 4})
+        awaited = asyncio.create_task(consumer.commit({FIRST: 5}))
+        await asyncio.sleep(0.1)
+        consumer.commit_nowait({FIRST: 6})
+        await awaited
+    assert await committed(connection, "billing") == {FIRST: 6}
+
+
+@pytest.mark.virtual_time
+async def test_a_partition_without_a_position_keeps_its_commit(connection: Connection) -> None:
+    await orders(connection, b"a")
+    async with reader(connection, group_id="billing") as consumer:
+        await consumer.commit({FIRST: 1})
+        consumer.assign([FIRST])
+        await consumer.commit()
+        assert await committed(connection, "billing") == {FIRST: 1}
+
+
+@pytest.mark.virtual_time
+async def test_an_idle_consumer_keeps_the_metadata_of_its_commit(connection: Connection) -> None:
+    await orders(connection, b"a")
+    async with reader(connection, "orders", group_id="billing") as consumer:
+        assert await values(consumer, 1) == [b"a"]
+        await consumer.commit({FIRST: OffsetAndMetadata(1, "by hand")})
+        await asyncio.sleep(12)
+        assert await consumer.committed() == {FIRST: OffsetAndMetadata(1, "by hand")}
+
+
+@pytest.mark.virtual_time
+async def test_a_commit_of_the_polled_records_lets_a_rebalance_continue(connection: Connection) -> None:
+    topic = await orders(connection, b"a", partitions=2)
+    await append(connection, topic, b"b", partition=1)
+    async with reader(connection, "orders", **MANUAL) as consumer:
+        await asyncio.sleep(1)
+        assert len(await consumer.getmany()) == 2
+        async with reader(connection, "orders", **MANUAL) as other:
+            await asyncio.sleep(10)
+            assert not other.assignment()
+            await consumer.commit()
+            await until(other.assignment, 10)
+
+
+@pytest.mark.virtual_time
+async def test_a_group_is_new_until_it_has_a_commit_or_an_earlier_member(connection: Connection) -> None:
+    await orders(connection, b"a")
+    for is_first in (True, False):
+        async with reader(connection, "orders", **MANUAL) as member:
+            await until(member.assignment)
+            assert await member.commits.check_group_is_new() == is_first
+    async with reader(connection, group_id="other") as consumer:
+        assert await consumer.commits.check_group_is_new()
+        await consumer.commit({FIRST: 1})
+        assert not await consumer.commits.check_group_is_new()

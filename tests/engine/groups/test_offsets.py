@@ -1,10 +1,11 @@
-"""Committed offsets on real Redis servers. The tests of OffsetCommit show which members may commit."""
+"""Committed offsets on real Redis servers, and which members may commit them."""
 
 from __future__ import annotations
 
 import asyncio
+import itertools
 import json
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import AbstractAsyncContextManager
 from typing import Any
 
@@ -14,11 +15,17 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.groups.maintenance import Maintenance
-from redbroker.engine.groups.offsets import NO_COMMIT, Commit, Committed
+from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Commit, Committed
+from redbroker.engine.groups.pending_offsets import PendingOffsets
+from redbroker.engine.keys import GroupKeys
 from redbroker.machines.classic_group import Leave, LeaveGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
+from redbroker.machines.share_group import ShareHeartbeat
+from redbroker.machines.streams.heartbeat import StreamsHeartbeat
+from redbroker.machines.streams.topology import Topology
+from redbroker.settings.config import Settings
 from tests.support.engines import engine_on
-from tests.support.errors import error_of
+from tests.support.errors import error_of, raises_code
 from tests.support.members import Member
 from tests.support.servers import Server, started, wait_until
 from tests.support.signs import until_called
@@ -329,3 +336,253 @@ async def test_a_stale_commit_is_not_confused_by_spaces_in_ids(
     assert (await engine.groups.handle("g", ConsumerHeartbeat(owner, old))).member_epoch > old
     assert await engine.offsets.commit("g", commits, member_id=owner, epoch=old) == [None]
     assert await error_of(engine.offsets.commit("g", commits, member_id=owner, epoch=old - 1)) is STALE
+
+
+# --- fences -------------------------------------------------------------------------------------------------
+
+KEYS = GroupKeys("rb", "g")
+PRODUCER = (7, "shop")
+UNKNOWN_MEMBER = ErrorCode.UNKNOWN_MEMBER_ID
+
+
+@pytest.fixture
+def pending(engine: Engine) -> PendingOffsets:
+    return PendingOffsets(engine.groups, engine.offsets, Settings())
+
+
+async def find_error(call: Awaitable[object]) -> ErrorCode | None:
+    try:
+        await call
+    except KafkaError as error:
+        return error.code
+    return None
+
+
+async def load_offsets(engine: Engine) -> dict[str, int | None]:
+    """Return the offset of the group `g` in each topic; None if it is pending."""
+    stored = await engine.offsets.fetch("g", stable=True)
+    return {partition.topic: None if commit is UNSTABLE else commit.offset for partition, commit in stored.items()}
+
+
+async def subscribe(engine: Engine, member_id: str, *topics: str, epoch: int = 0, client_id: str = "c") -> int:
+    """Let a member of the consumer group `g` subscribe and accept its assignment. Return its new epoch."""
+    owned = None if epoch else frozenset[Any]()
+    request = ConsumerHeartbeat(
+        member_id, epoch, topics=topics, rebalance_timeout_ms=60_000, owned=owned, client_id=client_id
+    )
+    response = await engine.groups.handle("g", request)
+    acceptance = ConsumerHeartbeat(member_id, response.member_epoch, owned=response.assigned, client_id=client_id)
+    response = await engine.groups.handle("g", acceptance)
+    return int(response.member_epoch)
+
+
+@pytest.mark.parametrize("in_transaction", [False, True])
+async def test_an_older_epoch_commits_only_partitions_that_the_member_has_owned_since_then(
+    engine: Engine, pending: PendingOffsets, in_transaction: bool
+) -> None:
+    topics = ("kept", "moved", "dropped", "regained", "unread")
+    for topic in topics:
+        await engine.topics.create(topic, 1)
+    first_epoch = await subscribe(engine, "a", "kept", "moved", "dropped", "regained")
+    epoch = await subscribe(engine, "a", "kept", epoch=first_epoch)
+    await subscribe(engine, "b", "moved")
+    regained_epoch = await subscribe(engine, "a", "kept", "regained", epoch=epoch)
+    current_epoch = await subscribe(engine, "a", "kept", "regained", "missing", epoch=regained_epoch)
+    assert first_epoch < regained_epoch < current_epoch
+    lowest_epochs = dict.fromkeys(topics, current_epoch) | {"kept": first_epoch, "regained": regained_epoch}
+    requests = [[topic] for topic in topics] + [["kept", "regained"], ["kept", "dropped"], ["moved", "kept"]]
+
+    expected: dict[str, int] = {}
+    for number, (epoch, request) in enumerate(itertools.product(range(current_epoch + 2), requests), start=1):
+        commits = [Commit(topic, 0, number) for topic in request]
+        if in_transaction:
+            error = await find_error(pending.commit("g", commits, *PRODUCER, number, member_id="a", epoch=epoch))
+            await pending.end("g", *PRODUCER, number, commits=True)
+        else:
+            error = await find_error(engine.offsets.commit("g", commits, member_id="a", epoch=epoch))
+        is_allowed = all(lowest_epochs[topic] <= epoch <= current_epoch for topic in request)
+        assert error is (None if is_allowed else STALE), (epoch, request)
+        if is_allowed:
+            expected |= dict.fromkeys(request, number)
+        assert await load_offsets(engine) == expected
+
+
+@pytest.mark.parametrize(("number_count", "error"), [(3, None), (1_000, STALE)])
+async def test_a_client_id_with_very_many_numbers_requires_the_current_epoch(
+    engine: Engine, number_count: int, error: ErrorCode | None
+) -> None:
+    await engine.topics.create("orders", 1)
+    client_id = "9 " * number_count
+    old_epoch = await subscribe(engine, "a", "orders", client_id=client_id)
+    epoch = await subscribe(engine, "a", "orders", "missing", epoch=old_epoch, client_id=client_id)
+    commits = [Commit(*ORDERS, 1)]
+    assert await find_error(engine.offsets.commit("g", commits, member_id="a", epoch=old_epoch)) is error
+    assert await engine.offsets.commit("g", commits, member_id="a", epoch=epoch) == [None]
+
+
+async def test_a_classic_group_accepts_only_its_generation_or_a_transaction_without_a_member(
+    engine: Engine, pending: PendingOffsets
+) -> None:
+    commits = [Commit(*ORDERS, 1)]
+    member = Member(engine.groups, "g", "a", instance_id="static")
+    await member.enter()
+    joined = await member.join()
+    assert await error_of(engine.offsets.commit("g", commits, **of(member))) is ErrorCode.REBALANCE_IN_PROGRESS
+    assert await pending.commit("g", commits, *PRODUCER, 1, **of(member)) == [None]
+    await member.sync(joined)
+    cases: list[tuple[dict[str, Any], ErrorCode | None]] = [
+        (of(member), None),
+        (of(member) | {"epoch": member.generation - 1}, ErrorCode.ILLEGAL_GENERATION),
+        (of(member) | {"epoch": member.generation + 1}, ErrorCode.ILLEGAL_GENERATION),
+        ({"member_id": member.member_id}, ErrorCode.ILLEGAL_GENERATION),
+        ({"instance_id": "static"}, ErrorCode.FENCED_INSTANCE_ID),
+        ({"epoch": member.generation}, UNKNOWN_MEMBER),
+    ]
+    for sender, error in cases:
+        for request in (commits, []):
+            assert await find_error(engine.offsets.commit("g", request, version=8, **sender)) is error, sender
+        assert await find_error(pending.commit("g", commits, *PRODUCER, 1, **sender)) is error, sender
+    assert await error_of(engine.offsets.commit("g", commits)) is UNKNOWN_MEMBER
+    assert await pending.commit("g", commits, *PRODUCER, 1) == [None]
+
+
+async def test_a_consumer_group_checks_each_member_by_its_protocol(engine: Engine) -> None:
+    commits = [Commit(*ORDERS, 1)]
+    for version, code in ((8, ErrorCode.ILLEGAL_GENERATION), (9, ErrorCode.GROUP_ID_NOT_FOUND)):
+        assert await error_of(engine.offsets.commit("g", commits, member_id="a", epoch=1, version=version)) is code
+    epoch = await subscribe(engine, "a", "orders")
+    classic = Member(engine.groups, "g", "b")
+    await classic.enter()
+    for member_id, sent_epoch, error in (
+        ("a", epoch, None),
+        ("a", epoch - 1, STALE),
+        ("a", epoch + 1, STALE),
+        ("unknown", epoch, UNKNOWN_MEMBER),
+        ("", epoch, UNKNOWN_MEMBER),
+        (classic.member_id, classic.generation, None),
+        (classic.member_id, classic.generation - 1, ErrorCode.ILLEGAL_GENERATION),
+    ):
+        assert await find_error(engine.offsets.fetch("g", member_id=member_id, epoch=sent_epoch)) is error
+        assert await find_error(engine.offsets.commit("g", commits, member_id=member_id, epoch=sent_epoch)) is error
+    assert await engine.offsets.fetch("g", member_id="unknown")
+    with raises_code(ErrorCode.UNSUPPORTED_VERSION):
+        await engine.offsets.commit("g", commits, member_id="a", epoch=epoch, version=8)
+
+
+@pytest.mark.virtual_time
+async def test_a_commit_does_not_renew_the_session_in_a_consumer_group(engine: Engine) -> None:
+    session_s = Settings().group_consumer_session_timeout_ms / 1000
+    epoch = await subscribe(engine, "a", "orders")
+    await asyncio.sleep(session_s - 2)
+    await engine.offsets.commit("g", [Commit(*ORDERS, 1)], member_id="a", epoch=epoch)
+    await asyncio.sleep(4)
+    assert await engine.offsets.commit("g", [Commit(*ORDERS, 2)]) == [None], "the group is empty"
+
+
+async def test_a_member_of_a_streams_group_fetches_offsets_only_with_its_epoch(engine: Engine) -> None:
+    joined = await engine.groups.streams_heartbeat("g", StreamsHeartbeat("a", 0, topology=Topology(0, ())))
+    assert await engine.offsets.fetch("g", member_id="a", epoch=joined.member_epoch) == {}
+    assert await engine.offsets.fetch("g") == {}
+    assert await error_of(engine.offsets.fetch("g", member_id="a")) is STALE
+
+
+async def test_a_share_group_gets_no_committed_offsets(engine: Engine) -> None:
+    await engine.groups.share_heartbeat("g", ShareHeartbeat("a", 0, topics=("orders",)))
+    commits = [Commit(*ORDERS, 1)]
+    assert await error_of(engine.offsets.commit("g", commits)) is ErrorCode.GROUP_ID_NOT_FOUND
+    assert await error_of(engine.offsets.move("g", commits, [b""])) is ErrorCode.GROUP_ID_NOT_FOUND
+    assert await error_of(engine.offsets.delete("g", [ORDERS])) is ErrorCode.GROUP_ID_NOT_FOUND
+
+
+@pytest.mark.parametrize(("stored", "previous"), [(-1, -1), (-1, 0), (0, 0), (9, 10), (10, 10), (10, 9)])
+async def test_a_commit_that_would_hide_a_lost_one_stores_nothing(engine: Engine, stored: int, previous: int) -> None:
+    if stored >= 0:
+        await engine.offsets.commit("g", [Commit(*ORDERS, stored)])
+    before = await load_offsets(engine)
+    commits = [Commit("users", 0, 20), Commit(*ORDERS, 20, previous_offset=previous)]
+    error = await find_error(engine.offsets.commit("g", commits))
+    is_lost = stored < previous
+    assert error is (ErrorCode.FENCED_MEMBER_EPOCH if is_lost else None)
+    assert await load_offsets(engine) == (before if is_lost else {"orders": 20, "users": 20})
+
+
+async def test_only_the_current_transaction_of_a_producer_adds_offsets(
+    engine: Engine, pending: PendingOffsets, valkey: Server
+) -> None:
+    async def add(topic: str, number: int, *, unchecked: bool = False) -> ErrorCode | None:
+        commits = [Commit(topic, 0, number)]
+        return await find_error(pending.commit("g", commits, *PRODUCER, number, unchecked=unchecked))
+
+    assert await add("rejected", 1, unchecked=True) is ErrorCode.INVALID_TXN_STATE
+    await pending.end("g", *PRODUCER, 1, commits=False)
+    assert await add("rejected", 1) is ErrorCode.INVALID_TXN_STATE
+    await engine.offsets.commit("g", [Commit("orders", 0, 1), Commit("other", 0, 1)])
+    assert await add("orders", 2, unchecked=True) is None
+    assert await add("users", 2) is None
+    assert await add("rejected", 3) is ErrorCode.CONCURRENT_TRANSACTIONS
+    assert valkey.command("TTL", KEYS.offset_transactions) == -1, "an open transaction must not expire"
+    assert await load_offsets(engine) == {"orders": None, "other": 1, "users": None}
+    assert (await engine.offsets.fetch("g"))[ORDERS].offset == 1
+    await pending.end("g", *PRODUCER, 2, commits=True)
+    assert await load_offsets(engine) == {"orders": 2, "other": 1, "users": 2}
+
+
+async def test_a_transaction_replaces_the_pending_offset_of_a_forgotten_one(
+    engine: Engine, pending: PendingOffsets, valkey: Server
+) -> None:
+    await pending.commit("g", [Commit(*ORDERS, 1)], *PRODUCER, 1)
+    valkey.command("DEL", KEYS.offset_transactions)
+    await pending.commit("g", [Commit(*ORDERS, 2)], *PRODUCER, 2)
+    await pending.end("g", *PRODUCER, 2, commits=True)
+    assert await load_offsets(engine) == {"orders": 2}
+
+
+async def test_offsets_move_together_and_only_if_they_are_unchanged(engine: Engine) -> None:
+    assert await engine.offsets.move("g", [Commit(*ORDERS, 1)], [b""]) is None
+    [known] = await engine.offsets.load_entries("g")
+    commits = [Commit("users", 0, 5), Commit(*ORDERS, 5)]
+    assert await engine.offsets.move("g", commits, [b"", b""]) == ORDERS
+    assert await load_offsets(engine) == {"orders": 1}
+    await subscribe(engine, "a", "other")
+    assert await engine.offsets.move("g", commits, [b"", known.entry], despite_members=True) is None
+    assert await load_offsets(engine) == {"orders": 5, "users": 5}
+    await engine.groups.handle("g", ConsumerHeartbeat("a", -1))
+    assert await engine.offsets.move("g", commits, [b"", known.entry]) is None, "the call may be repeated"
+    with raises_code(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION):
+        await engine.offsets.move("g", [Commit("deleted", 0, 1)], [b""], mirrored=True)
+
+
+@pytest.mark.parametrize("moves", [False, True])
+async def test_each_group_with_offsets_is_listed_and_counts_for_the_limit(valkey: Server, moves: bool) -> None:
+    commits = [Commit(*ORDERS, 1)]
+    async with opened(valkey, groups_max=1, group_tend_ms=60_000) as engine, opened(valkey) as other:
+
+        def store(group: str) -> Awaitable[object]:
+            return engine.offsets.move(group, commits, [b""]) if moves else engine.offsets.commit(group, commits)
+
+        await store("g")
+        assert await other.groups.delete(["g"]) == [None]
+        await store("g")
+        assert [group.name for group in await other.groups.list()] == ["g"]
+        assert await error_of(store("second")) is ErrorCode.POLICY_VIOLATION
+        assert await engine.offsets.fetch("second") == {}
+
+
+async def test_an_expired_offset_stays_if_it_is_committed_again(engine: Engine) -> None:
+    await engine.offsets.commit("g", [Commit("orders", 0, 1), Commit("users", 0, 1)])
+    _, version = await engine.groups.get_versioned("g")
+    expired = [value for stored in await engine.offsets.load_entries("g") for value in (stored.field, stored.entry)]
+    await engine.offsets.commit("g", [Commit("orders", 0, 2)])
+    assert await engine.offsets.delete_unchanged("g", version, expired) == 1
+    assert await load_offsets(engine) == {"orders": 2}
+
+
+async def test_an_offset_stays_if_a_member_subscribes_during_its_deletion(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await engine.offsets.commit("g", [Commit(*ORDERS, 1)])
+    monkeypatch.setattr(engine.groups, "before_deleting_offsets", lambda *_: subscribe(engine, "a", "orders"))
+    [error] = await engine.offsets.delete("g", [ORDERS])
+    assert error is not None
+    assert error.code is ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC
+    assert await load_offsets(engine) == {"orders": 1}
