@@ -29,6 +29,10 @@ class Unreliable:
             if self.dice.random() >= self.share:
                 return run(*words, once=once, **options)
             reply = PendingReply(loop=asyncio.get_running_loop())
+            # The callback belongs to this reply, not to the attempts: there may be none of them, or two.
+            on_done = options.pop("on_done", None)
+            if on_done is not None:
+                reply.add_done_callback(on_done)
             task = asyncio.ensure_future(self._fail(reply, lambda: run(*words, once=once, **options), once))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
