@@ -20,6 +20,7 @@ from redbroker.engine.tier.objects import LogObject
 from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support import tiered
+from tests.support.failures import configured
 from tests.support.repetitions import in_long, seeds
 from tests.support.storages import on_masters
 from tests.support.tiered import (
@@ -33,6 +34,8 @@ from tests.support.tiered import (
     read_all,
     tiered_engine,
 )
+from tests.support.truncation import start_epoch
+from tests.support.waiting import until
 
 HOUR_MS = 3_600_000
 
@@ -202,6 +205,73 @@ async def test_nothing_is_written_for_an_idle_partition(engine: Engine) -> None:
     ]
 
 
+@pytest.mark.parametrize(
+    ("ages", "size", "expected"),
+    [
+        pytest.param(["none", "young"], 20, 0, id="no timestamp before a young batch"),
+        pytest.param(["old", "none", "young"], 20, 2, id="no timestamp after an old batch"),
+        pytest.param(["old", "largest", "old"], 20, 1, id="the largest timestamp"),
+        pytest.param(["old"] * 64 + ["none", "young"], 20, 65, id="no timestamp after an index entry"),
+        pytest.param(
+            ["none"] * 70 + ["old"] * 58 + ["young"], 20, 128, id="more without a timestamp than one step reads"
+        ),
+        pytest.param(["old"] * 4 + ["young"], 600_000, 4, id="more bytes than one step reads"),
+    ],
+)
+async def test_the_steps_of_a_round_delete_exactly_the_expired_batches(
+    engine: Engine, ages: list[str], size: int, expected: int
+) -> None:
+    topic = await engine.topics.create("t", configs={"retention.ms": str(HOUR_MS)})
+    times = {"none": -1, "old": ago(2), "young": ago(0), "largest": 2**63 - 1}
+    await put(engine, topic, *(times[age] for age in ages), size=size)
+    while (await engine.janitor.retention.step(engine.log.partitions.get(topic, 0)))[1]:
+        pass
+    assert (await bounds(engine, topic))[0] == expected
+
+
+async def test_retention_bytes_applies_to_a_few_large_batches(engine: Engine) -> None:
+    topic = await engine.topics.create("t", configs={"retention.bytes": "1000"})
+    for _ in range(2):
+        await put(engine, topic, ago(0), size=1 << 20)
+    await engine.janitor.trim()
+    assert (await bounds(engine, topic))[0] == 1
+
+
+async def test_old_batches_that_age_from_now_are_kept_and_others_are_not(engine: Engine) -> None:
+    topic = await engine.topics.create("t", configs={"retention.ms": str(HOUR_MS)})
+    batch = build_batch([Record(0, ago(2), b"k", b"v", [])])
+    for ages_from_now in (False, True):
+        await engine.log.append([Append.of(topic, 0, batch, ages_from_now=ages_from_now)], acks=1, timeout_ms=9_000)
+    await engine.janitor.trim()
+    assert (await bounds(engine, topic))[:2] == (1, 2)
+
+
+async def test_batches_without_a_timestamp_expire_in_a_full_redis(valkey: Any) -> None:
+    async with Engine.open(Settings(storage_url=valkey.url, num_partitions=1)) as engine:
+        topic = await engine.topics.create("t", configs={"retention.ms": "1"})
+        await put(engine, topic, -1)
+
+        async def has_expired() -> bool:
+            await engine.janitor.retention.step(engine.log.partitions.get(topic, 0))
+            return (await bounds(engine, topic))[0] == 1
+
+        with configured(valkey, "maxmemory", "1"):
+            await until(has_expired)
+
+
+@pytest.mark.parametrize(("has_copy", "lease_hours", "kept_keys"), [(True, 1, 2), (True, -1, 0), (False, -1, 1)])
+async def test_retention_frees_the_copy_of_a_compaction_only_after_its_lease(
+    engine: Engine, has_copy: bool, lease_hours: int, kept_keys: int
+) -> None:
+    partition = engine.log.partitions.get(await engine.topics.create("t"), 0)
+    lease, copied_log, _ = partition.keys.compaction
+    await engine.storage.call(lease, "HSET", lease, "until", ago(-lease_hours))
+    if has_copy:
+        await engine.storage.call(lease, "XADD", copied_log, "1-0", "b", "batch")
+    await engine.janitor.retention.step(partition)
+    assert await engine.storage.call(lease, "EXISTS", lease, copied_log) == kept_keys
+
+
 # --- tiered topics ---------------------------------------------------------------------------------------------
 
 
@@ -363,3 +433,32 @@ async def test_an_object_is_deleted_when_kafka_would_delete_a_segment(worker: En
     assert (await local_range(worker, topic))[0] == expected
     await clean(worker, topic)
     assert len(await in_bucket(worker)) == len([each for each in objects if each.last_offset >= expected])
+
+
+async def test_a_trim_deletes_only_the_objects_and_leader_epochs_before_its_offset(worker: Engine) -> None:
+    topic = await copied_topic(worker, 15)
+    for _ in range(2):
+        await start_epoch(worker.storage, worker.log.partitions.get(topic, 0).name)
+        await tiered.put(worker, topic, 15)
+        await copy(worker, topic)
+    before = await in_bucket(worker)
+    ends: list[Any] = await worker.log.epoch_end([(topic, 0, 1)])
+    assert ends[0].end_offset == 30
+    for offset in (61, 5):
+        assert await worker.log.trim([(topic, 0, offset)]) == [61]
+    assert (await bounds(worker, topic))[0] == 61
+    await clean(worker, topic)
+    assert len(await in_bucket(worker)) < len(before)
+    assert await read_all(worker, topic, 61) == list(range(61, 90))
+
+
+@pytest.mark.parametrize("trace", ["first", "tiered", "objects"])
+async def test_any_trace_of_the_bucket_stops_a_worker_with_old_configs(worker: Engine, trace: str) -> None:
+    old = await worker.topics.create("t", configs={"retention.ms": "1"})
+    topic = await worker.topics.configure("t", TIERED)
+    await put(worker, topic, ago(1))
+    keys = worker.log.partitions.get(topic, 0).keys
+    command = ("ZADD", keys.objects, 0, "name") if trace == "objects" else ("HSET", keys.state, trace, 0)
+    await worker.storage.call(keys.state, *command)
+    await worker.janitor.retention.step(worker.log.partitions.get(old, 0))
+    assert await local_range(worker, topic) == (0, 0, 1)

@@ -60,3 +60,17 @@ async def get(
 def calls(server: Server, command: str) -> int:
     """How many calls of a command a server has processed."""
     return int(server.info(f"cmdstat_{command}").partition("calls=")[2].partition(",")[0] or 0)
+
+
+def with_configs(topic: Topic, configs: dict[str, str]) -> Topic:
+    return Topic(topic.name, topic.id, topic.partitions, configs, topic.created_ms)
+
+
+async def bounds_of(log: Log, topic: Topic, partition: int = 0) -> Any:
+    [bounds] = await log.bounds([(topic, partition)])
+    return bounds
+
+
+def a_successor(topic: Topic) -> Topic:
+    """A later topic with the same name."""
+    return Topic(topic.name, uuid.uuid4(), topic.partitions, {}, topic.created_ms + 1)

@@ -16,6 +16,7 @@ from redbroker.engine.log.log import Appended, Log, Read
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.storage import RedisStorage
 from tests.engine.log.logs import a_batch, calls, log_at, log_on, put
+from tests.support.errors import code_of
 from tests.support.log_transactions import LogWriter
 from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
@@ -139,3 +140,27 @@ async def test_a_reader_that_needs_replicas_takes_no_published_batch(
         await put(log, topic, a_batch())  # this writer knows of no replica
         await until(lambda: replicated_log._notifications.get_batch(reader.channel))
         assert replicated_log.read_published(reader.read, reader.last_result) is None
+
+
+async def test_published_batches_and_other_reads_keep_their_order_and_limits(
+    log: Log, topic: Topic, reader: Reader
+) -> None:
+    size = len(a_batch())
+    await put(log, topic, a_batch(2), partition=1)
+
+    async def publish() -> Read:
+        await reader.catch_up()
+        earlier = reader.log._notifications.get_batch(reader.channel)
+        await put(log, topic, a_batch())
+        await until(lambda: reader.log._notifications.get_batch(reader.channel) != earlier)
+        await reader.fetches.wait([(reader.read, reader.last_result)], timeout_s=0.001)
+        return reader.read
+
+    for epoch, max_bytes in ((-1, MAX_BYTES), (0, MAX_BYTES), (-1, size - 1)):
+        reads = [Read(topic, 1, 0, MAX_BYTES), (await publish())._replace(leader_epoch=epoch)]
+        results = await reader.fetches.read(reads, max_bytes)
+        assert repr(results) == repr(await log.read(reads, max_bytes=max_bytes))
+    read = await publish()
+    await reader.fetch()
+    await log.trim([(topic, 0, -1)])
+    assert code_of(*await reader.fetches.read([read], MAX_BYTES)) is ErrorCode.OFFSET_OUT_OF_RANGE

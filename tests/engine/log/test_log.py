@@ -630,3 +630,20 @@ async def test_other_requests_run_while_many_calls_begin() -> None:
     assert await gather_results(call(number) for number in range(1_000)) == list(range(1_000))
     await task
     assert len(seen) >= 5
+
+
+async def test_an_unexpected_error_is_raised_and_not_returned_as_a_result() -> None:
+    async def fail() -> None:
+        raise ValueError("unexpected")
+
+    with pytest.raises(ValueError, match="unexpected"):
+        await gather_results([asyncio.sleep(0), fail()])
+
+
+async def test_a_read_loads_little_more_than_its_limit_if_few_batches_are_large(valkey: Server, topic: Topic) -> None:
+    async with log_at(valkey, read_overshoot_bytes=1 << 20) as log:
+        batches = [a_batch(size=500_000)] * 8 + [a_batch()] * 200
+        await log.append([Append.of(topic, 0, batch) for batch in batches], acks=1, timeout_ms=30_000)
+        before = int(valkey.info("total_net_output_bytes"))
+        assert len((await get(log, topic, 0, max_bytes=200_000)).batches) == 1
+        assert int(valkey.info("total_net_output_bytes")) - before < 200_000 + (1 << 20)

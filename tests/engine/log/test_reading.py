@@ -24,13 +24,19 @@ from redbroker.engine import Engine
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.log import reading
 from redbroker.engine.log.log import Append, Appended, EpochEnd, Log, Read, ReadResult
+from redbroker.engine.log.partition import Partition
+from redbroker.engine.log.partitions import TierRecords
+from redbroker.engine.log.recent import Slice
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.engine.redis.storage import RedisStorage
 from redbroker.settings.config import Settings
-from redbroker.wire.records import EPOCH_END, Record, build_batch, count_records, read_header
+from redbroker.wire.log_object import AbortedRange
+from redbroker.wire.records import EPOCH_END, Record, build_batch, count_records, read_header, with_offset
+from tests.engine.log.logs import a_batch, bounds_of, get, put, with_configs
+from tests.engine.log.simulated import PAUSED, SimulatedMaster
 from tests.support.errors import code_of
-from tests.support.log_transactions import LogWriter, batches_of
+from tests.support.log_transactions import LogWriter, batches_of, committed, read_committed
 from tests.support.repetitions import in_long
 from tests.support.signs import still_waits
 from tests.support.slow_storage import SlowStorage
@@ -502,3 +508,237 @@ async def test_after_a_wait_only_a_transaction_needs_a_request(valkey: Any, monk
         [result] = await log.read([read], max_bytes=1 << 20, after_wait=True)
         assert isinstance(result, ReadResult)
         assert (result.last_stable_offset, result.high_watermark) == (1, 2)
+
+
+def list_offsets(result: Any) -> list[int]:
+    """Return the first offset of each batch, whether it has come from Redis or from memory."""
+    from_memory = [read_header(batch).base_offset for batch in batches_of(result.slices)]
+    return from_memory + [stored.base_offset for stored in result.batches]
+
+
+def summarize(result: Any) -> Any:
+    if isinstance(result, KafkaError):
+        return result.code
+    return list_offsets(result), result._replace(batches=[], slices=(), aborted=list(result.aborted))
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("copies", [1, 2])
+@pytest.mark.parametrize("event", ["append", "trim", "later trim", "open", "abort", "duplicate", "unconfirmed"])
+async def test_a_read_from_memory_equals_a_read_from_redis(
+    simulated: SimulatedMaster, topic: Topic, copies: int, event: str
+) -> None:
+    log, other = (simulated.start_worker(copies) for _ in range(2))
+    log.keep_recent(RECENT_BYTES)
+    batches = [a_batch(producer_id=7, producer_epoch=0, base_sequence=sequence) for sequence in range(3)]
+    await put(log, topic, batches[0], acks=-1)
+    writer = LogWriter(other if event == "open" else log, topic, 1)
+    if event in ("open", "abort"):
+        await writer.write((None, b"v"))
+    if event == "abort":
+        await writer.end(commit=False)
+    await get(log, topic, 0)
+    if event == "trim":
+        await other.trim([(topic, 0, 1)])
+    simulated.replica_delay_s = PAUSED if event == "unconfirmed" else 0
+    appends = [Append.of(topic, 0, batch) for batch in batches[0 if event == "duplicate" else 1 :]]
+    await log.append(appends, acks=1 if event == "unconfirmed" else -1, timeout_ms=1_000)
+    if event == "later trim":
+        await other.trim([(topic, 0, 2)])
+        await asyncio.sleep(2 * reading.PROVEN_S)
+    reads = [
+        Read(topic, 0, offset, max_bytes, epoch, committed=True)
+        for offset, max_bytes, epoch in ((1, 1, -1), (1, 9_000, 1), (2, 9_000, -1), (2, 9_000, 2))
+    ]
+    recent_reads = [read._replace(recent=True) for read in reads]
+    results = await log.read(recent_reads, max_bytes=1 << 20, after_wait=True, allow_arriving=True)
+    assert list(map(summarize, results)) == list(map(summarize, await log.read(reads, max_bytes=1 << 20)))
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("recent", [False, True])
+async def test_only_as_many_batches_of_a_later_partition_are_returned_as_fit(
+    simulated: SimulatedMaster, topic: Topic, recent: bool
+) -> None:
+    """The first partition exceeds its own limit, so less is left for the second one than expected."""
+    log = simulated.start_worker()
+    log.keep_recent(1 << 20)
+    batch = a_batch(size=20_000)
+    for partition, batches in enumerate([[a_batch(size=60_000), *[a_batch()] * 3], [batch] * 4]):
+        await log.append([Append.of(topic, partition, each) for each in batches], acks=1, timeout_ms=1_000)
+        await get(log, topic, 0, partition=partition)
+    reads = [Read(topic, 0, 0, 1, recent=recent), Read(topic, 1, 0, 85_000, recent=recent)]
+    results: list[Any] = await log.read(reads, max_bytes=110_000)
+    assert list(map(list_offsets, results)) == [[0], [0, 1]]
+    assert (results[1].nbytes, results[1].more) == (2 * len(batch), True)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("rounds_before", [1, 2, 3])
+async def test_a_read_with_several_rounds_returns_nothing_of_the_log_before_a_truncation(
+    simulated: SimulatedMaster, topic: Topic, monkeypatch: pytest.MonkeyPatch, rounds_before: int
+) -> None:
+    monkeypatch.setattr(Partition, "estimate_entry_count", lambda *_: 1)
+    empty = simulated.save()
+    snapshots = []
+    for outcomes in ((False, True, False), (True, False, True)):
+        simulated.restore(empty)
+        writer = LogWriter(simulated.start_worker(), topic, 1)
+        for commit in outcomes:
+            await writer.write((None, b"committed" if commit else b"aborted"))
+            await writer.end(commit=commit)
+        snapshots.append(simulated.save())
+
+    def replace_log() -> None:
+        simulated.restore(snapshots[0])
+        simulated.fail_over()
+
+    simulated.before_scripts = [*[lambda: None] * rounds_before, replace_log]
+    [result] = await simulated.start_worker().read([Read(topic, 0, 0, 9_000, committed=True)], max_bytes=9_000)
+    assert isinstance(result, ReadResult)
+    assert committed(result) == [(2, b"committed")]
+    assert result.nbytes == sum(len(stored.batch) for stored in result.batches)
+
+
+@pytest.mark.parametrize("compacted_count", [0, 6])
+async def test_aborted_records_stay_hidden_if_their_list_has_several_pages(
+    log: Log, topic: Topic, valkey: Any, monkeypatch: pytest.MonkeyPatch, compacted_count: int
+) -> None:
+    monkeypatch.setattr(reading, "ABORTED_MAX", 2)
+    monkeypatch.setattr(reading, "ABORTED_GROWTH_FACTOR", 1)
+    await log.open_partitions(topic)
+    short, long = (LogWriter(log, topic, producer) for producer in (1, 2))
+    expected = []
+    for number in range(10):
+        if number == 3:
+            await long.write((None, b"aborted last"))
+        offset = await short.write((None, b"v"))
+        await short.end(commit=number in (4, 9))
+        if number in (4, 9):
+            expected.append((offset, b"v"))
+    await long.end(commit=False)
+    valkey.command("XTRIM", log.partitions.get(topic, 0).keys.log, "MINID", f"1-{compacted_count}")
+    for max_bytes in (1, 1 << 20):
+        assert await read_committed(log, topic, 0, max_bytes) == expected
+    assert not (await get(log, topic, 0)).aborted
+
+
+@pytest.mark.virtual_time
+async def test_a_wait_names_the_reads_that_may_have_records(simulated: SimulatedMaster, topic: Topic) -> None:
+    log, other = (simulated.start_worker() for _ in range(2))
+    await LogWriter(other, topic, 1).write((None, b"open"))
+    reads = [Read(topic, 0, 1, 9_000), Read(topic, 1, 0, 9_000, committed=True)]
+
+    async def read_all() -> list[Any]:
+        return list(zip(reads, await log.read(reads, max_bytes=9_000), strict=True))
+
+    last_reads = await read_all()
+    await put(other, topic, a_batch(), partition=1)
+    assert 1 in await log.wait(last_reads, 1, 60), "its notification came before the subscription"
+    assert not await log.wait(await read_all(), 1, 60)
+    for partition in (0, 1):
+        waiting = asyncio.create_task(log.wait(await read_all(), 1, 60))
+        await put(other, topic, a_batch(), partition)
+        assert list(await waiting) == [partition]
+
+
+@pytest.mark.virtual_time
+async def test_only_a_reader_at_the_end_of_a_log_without_an_open_transaction_can_follow_it(
+    simulated: SimulatedMaster, topic: Topic
+) -> None:
+    log = simulated.start_worker()
+    log.keep_recent(RECENT_BYTES)
+    await put(log, topic, a_batch())
+    read = Read(topic, 0, 1, 9_000, committed=True, recent=True)
+    await log.wait([(read, await get(log, topic, 0))], 1, 60)  # it ends when the subscription begins
+    await get(log, topic, 0)
+    results: list[Any] = []
+    assert log.follow([read], 1, 60, results.append)
+    await put(log, topic, a_batch())
+    await asyncio.sleep(1)
+    assert [list_offsets(result) for [result] in results] == [[1]]
+    assert not log.follow([read], 1, 60, results.append)
+    await LogWriter(log, topic, 1).write((None, b"open"))
+    await get(log, topic, 0)
+    read = read._replace(offset=3, leader_epoch=1)
+    assert not log.follow([read], 1, 60, results.append)
+
+    simulated.fail_over()
+    await put(log, topic, a_batch())
+    [fenced] = await log.read([read._replace(offset=4)], max_bytes=9_000, allow_cached=True)
+    assert code_of(fenced) is ErrorCode.FENCED_LEADER_EPOCH
+
+
+# --- records in the bucket --------------------------------------------------------------------------------------
+
+
+class SlowBucket:
+    """Has the first 10 offsets of each partition. So many reads must first wait for a second."""
+
+    def __init__(self, master: SimulatedMaster, topic: Topic, waits: int) -> None:
+        self.waits = waits
+        self.error: KafkaError | None = None
+        self.log = master.start_worker()
+        self.log.partitions.tier = self  # type: ignore[assignment]
+        for partition in range(topic.partitions):
+            state = self.log.partitions.get(topic, partition).keys.state
+            master.server.command("HSET", state, "first", 0, "start", 10, "next", 10)
+
+    def read(self, partition: Partition, offset: int, nbytes: int) -> Any:
+        if self.waits:
+            self.waits -= 1
+            return asyncio.create_task(asyncio.sleep(1))
+        batch = memoryview(b"".join(with_offset(a_batch(2), offset, 1)))
+        aborted = [AbortedRange(1, 0, 3), AbortedRange(2, 5, 7), AbortedRange(3, 1, 8), AbortedRange(4, 6, 9)]
+        return self.error or TierRecords(Slice(batch, offset + 2, 2), aborted)
+
+
+@pytest.mark.virtual_time
+async def test_a_read_waits_for_the_bucket_and_lists_the_aborted_transactions_of_its_records(
+    simulated: SimulatedMaster, topic: Topic
+) -> None:
+    bucket = SlowBucket(simulated, topic, waits=3)
+    began_s = time.monotonic()
+    [result] = await bucket.log.read([Read(topic, 0, 4, 9_000, committed=True)], max_bytes=9_000)
+    assert isinstance(result, ReadResult)
+    assert time.monotonic() - began_s >= 3
+    assert [stored[1:] for stored in result.batches] == [(4, 6, 1)]
+    assert [transaction.producer_id for transaction in result.aborted] == [3, 2]
+    assert not (await get(bucket.log, topic, 4)).aborted
+    bucket.error = KafkaError(ErrorCode.CORRUPT_MESSAGE, "The object is lost.")
+    for waits, code in ((0, bucket.error.code), (1, bucket.error.code), (100, ErrorCode.REQUEST_TIMED_OUT)):
+        bucket.waits = waits
+        assert code_of(await get(bucket.log, topic, 4)) is code
+
+
+@pytest.mark.virtual_time
+async def test_a_fetch_loads_only_what_fits_and_its_wait_ends_when_the_records_arrive(
+    simulated: SimulatedMaster, topic: Topic
+) -> None:
+    log = SlowBucket(simulated, topic, waits=100).log
+    await log.bounds([(topic, partition) for partition in range(3)])
+    reads = [Read(topic, 0, 0, 9_000), Read(topic, 1, 0, 9_000), Read(topic, 2, 10, 9_000)]
+    results: list[Any] = await log.read(reads, max_bytes=9_000, allow_arriving=True)
+    assert [result.arriving is not None for result in results] == [True, False, False]
+    last_reads = list(zip(reads, results, strict=True))
+    assert await log.wait(last_reads, 1, 60)  # it ends when the subscription begins
+    assert not await log.wait(last_reads, 1, 0.1)
+    assert list(await asyncio.wait_for(log.wait(last_reads, 1, 60), 2)) == [0]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(("is_in_bucket", "expected"), [(True, [10]), (False, [12])])
+async def test_records_that_move_to_the_bucket_amid_a_read_are_not_skipped(
+    simulated: SimulatedMaster, topic: Topic, is_in_bucket: bool, expected: list[int]
+) -> None:
+    """The state is older than the entries. A gap that a compaction has left looks the same at first."""
+    topic = with_configs(topic, {"remote.storage.enable": "true"})
+    log = SlowBucket(simulated, topic, waits=0).log
+    for _ in range(2):
+        await put(log, topic, a_batch(2))
+    await bounds_of(log, topic)
+    keys = log.partitions.get(topic, 0).keys
+    simulated.server.command("XDEL", keys.log, "1-11")
+    if is_in_bucket:
+        simulated.before_scripts = [lambda: None, lambda: simulated.server.command("HSET", keys.state, "start", 12)]
+    assert list_offsets(await asyncio.wait_for(get(log, topic, 10), 0.05)) == expected

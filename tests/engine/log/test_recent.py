@@ -119,3 +119,21 @@ async def test_what_cannot_be_read_needs_no_memory() -> None:
 async def test_a_small_batch_behind_a_large_one_needs_little_memory() -> None:
     filled = Filled([(1, 100_000), (1, 10)])
     assert filled.records.nbytes < 110_000
+
+
+@pytest.mark.parametrize("size", [10, 6_000, 20_000])
+async def test_batches_of_one_call_get_their_own_offsets_and_a_late_reply_changes_nothing(size: int) -> None:
+    filled = Filled([(3, 10)])
+    batch = build_batch([Record(index, 1, None, bytes(size)) for index in range(2)])
+    filled.records.add(filled.recent, 8, 2, [batch] * 3)  # a failover has truncated the log
+    filled.records.add(filled.recent, 8, 0, [batch])
+    assert filled.read(2, 8, 1 << 20) == b"".join(b"".join(with_offset(batch, offset, 8)) for offset in (2, 4, 6))
+
+
+@pytest.mark.virtual_time
+async def test_records_also_leave_a_cache_that_has_been_empty() -> None:
+    filled = Filled([])
+    for _ in range(2):
+        filled.add(1, 10)
+        await asyncio.sleep(recent.KEPT_S + 1)
+        assert filled.records.nbytes == 0
