@@ -12,6 +12,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.transaction import (
     COMMITTED_MAX,
     COMPLETE_ABORT,
+    COMPLETE_COMMIT,
     EMPTY,
     EPOCH_MAX,
     FENCED,
@@ -34,6 +35,8 @@ from redbroker.machines.transaction import (
     InitProducer,
     ProducerEpoch,
     Transaction,
+    abort_lost,
+    is_lost,
     step,
 )
 from tests.kafka_clients.transactions.answers import DIFFERENT, KAFKA, RETRIED
@@ -297,3 +300,59 @@ def test_a_state_of_a_later_version_stays_until_such_a_version_ends_it() -> None
         after, response = step(prepared, event, NOW_MS)
         assert after is prepared
         assert response.code is ErrorCode.COORDINATOR_NOT_AVAILABLE, "the client tries again until this is updated"
+
+
+def test_another_producer_id_cannot_change_a_transaction() -> None:
+    ongoing = Transaction(ProducerEpoch(1, 0), 60_000, ONGOING, number=7, partitions=ONE)
+    other = ProducerEpoch(2, 0)
+    ends = [End(other, commit=True, bumps=bumps, new_id=3) for bumps in (False, True)]
+    for event in (Add(other, ONE), *ends):
+        assert step(ongoing, event, NOW_MS) == (ongoing, UNKNOWN_ID)
+
+
+def test_a_late_repetition_does_not_affect_the_next_transaction() -> None:
+    one = Id()
+    previous = one.now.producer
+    one.add()
+    one.end()
+    number = one.add()
+    ongoing = one.now
+    assert [one.init(previous), one.end(previous), one.end(previous, commit=False)] == [FENCED] * 3
+    assert one.apply(Finish()) is one.apply(Complete(number)) is None
+    assert one.now is ongoing
+
+
+def test_a_repeated_commit_waits_for_the_markers() -> None:
+    one = Id()
+    one.add()
+    end = End(one.now.producer, commit=True, bumps=True, new_id=2)
+    ending, _ = step(one.now, end, NOW_MS)
+    assert step(ending, end, NOW_MS) == (ending, UNFINISHED)
+
+
+def test_the_age_of_a_transaction_counts_from_its_first_partition() -> None:
+    one = Id()
+    assert one.now.open_ms(NOW_MS) == 0
+    one.add()
+    larger, _ = step(one.now, Add(one.now.producer, TWO), NOW_MS + 3)
+    assert larger is not None
+    assert [larger.open_ms(NOW_MS + 5), larger.open_ms(NOW_MS - 5)] == [5, 0]
+
+
+def test_only_an_ongoing_transaction_that_is_newer_than_the_stored_one_is_lost() -> None:
+    known = Transaction(ProducerEpoch(1, 0), 60_000, ONGOING, number=7)
+    assert [is_lost(known, known._replace(number=number)) for number in (6, 7, 8)] == [True, False, False]
+    assert is_lost(known, None)
+    assert not is_lost(known._replace(state=PREPARE_COMMIT), None)
+    assert not is_lost(known, known._replace(state="Later", number=0))
+
+
+def test_the_abort_of_a_lost_transaction_replaces_only_an_ended_one_of_its_epoch() -> None:
+    lost = Transaction(ProducerEpoch(1, 0), 60_000, ONGOING, number=7, partitions=TWO, committed=(6, 5))
+    stored = Transaction(lost.producer, 60_000, COMPLETE_COMMIT, number=5, committed=(5,))
+    for kept in (None, stored._replace(state=PREPARE_COMMIT), stored._replace(producer=ProducerEpoch(1, 1))):
+        assert abort_lost(lost, kept, new_id=2) is None
+    aborted = abort_lost(lost, stored, new_id=2)
+    assert aborted is not None
+    assert (aborted.state, aborted.number, aborted.partitions, aborted.committed) == (PREPARE_ABORT, 7, TWO, (5,))
+    assert step(aborted, Add(lost.producer, ONE), NOW_MS).response == FENCED

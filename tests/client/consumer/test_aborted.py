@@ -123,3 +123,9 @@ async def test_many_aborted_transactions_between_committed_ones(connection: Conn
         assert await values(consumer, commits) == expected
         assert await consumer.getmany(timeout_ms=20) == []
         assert await consumer.position(FIRST) == 6 * commits
+
+
+def test_a_damaged_batch_and_one_outside_of_the_transaction_are_not_hidden() -> None:
+    outside = build_batch([Record(0, 1, None, b"x")], producer_id=1)
+    stored = [StoredBatch(b"damaged", 1, 2, 1), StoredBatch(outside, 2, 3, 1)]
+    assert hide_aborted(stored, [AbortedTransaction(1, 0, -1, -1)]) == stored

@@ -11,6 +11,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.connection import Connection
 from redbroker.client.errors import Aborted, DeliveryError, Fenced
 from redbroker.client.producer.producer import Producer
+from tests.engine.transactions.test_transactions import failing_appends
 from tests.support.errors import raises_code
 from tests.support.reading import reader
 from tests.support.servers import Server
@@ -268,3 +269,141 @@ async def test_transactions_work_again_after_an_outage(connection: Connection, m
             async with producer.transaction() as t:
                 t.send("orders", b"after " + method.encode(), partition=0)
         assert await committed(connection, "orders") == [b"after add", b"after end"]
+
+
+async def commit_order(producer: Producer, value: bytes) -> None:
+    async with producer.transaction() as t:
+        t.send("orders", value, partition=0)
+
+
+async def is_open(connection: Connection) -> bool:
+    """Return whether consumers wait for a transaction of `shop`."""
+    transaction = await connection.engine.transactions.get("shop")
+    return transaction is not None and transaction.is_open
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("cause", ["exception", "close", "close and exception"])
+async def test_an_abort_frees_consumers_at_once_and_fails_the_unsent_records(
+    connection: Connection, cause: str
+) -> None:
+    async with Producer(connection, transactional_id="shop") as producer:
+        await commit_order(producer, b"tea")
+        with pytest.raises(Aborted if cause == "close" else ValueError):
+            async with asyncio.timeout(1), producer.transaction() as t:
+                await t.send("orders", b"stored", partition=0)
+                unsent = t.send("orders", b"unsent", partition=0)
+                if "close" in cause:
+                    await producer.close()
+                if "exception" in cause:
+                    raise ValueError(cause)
+        assert unsent.exception() is not None
+        assert not await is_open(connection)
+    assert await committed(connection, "orders") == [b"tea"]
+
+
+@pytest.mark.virtual_time
+async def test_close_waits_for_a_commit_and_rejects_a_waiting_transaction(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    end = connection.engine.transactions.end
+
+    async def commit_slowly(*args: Any, commit: bool) -> Any:
+        await asyncio.sleep(1 if commit else 0)
+        return await end(*args, commit=commit)
+
+    monkeypatch.setattr(connection.engine.transactions, "end", commit_slowly)
+    async with Producer(connection) as producer:
+        committing = asyncio.create_task(commit_order(producer, b"tea"))
+        waiting = asyncio.create_task(commit_order(producer, b"too late"))
+        await asyncio.sleep(0.5)
+    committing.result()
+    with pytest.raises(RuntimeError, match="closed"):
+        await waiting
+    assert await committed(connection, "orders") == [b"tea"]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("failure", ["abort", "commit", "cancelled commit"])
+async def test_a_transaction_that_could_not_end_is_no_part_of_the_next_one(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, failure: str
+) -> None:
+    async def fail(*args: Any, **options: Any) -> None:
+        raise KafkaError(ErrorCode.COORDINATOR_NOT_AVAILABLE)
+
+    expected = {"abort": ValueError, "commit": KafkaError, "cancelled commit": TimeoutError}[failure]
+    async with Producer(connection, delivery_timeout_ms=1_000) as producer:
+        with pytest.raises(expected), monkeypatch.context() as outage:
+            outage.setattr(connection.engine.transactions, "end", fail)
+            async with asyncio.timeout(0.5 if failure == "cancelled commit" else None), producer.transaction() as t:
+                await t.send("orders", b"not committed", partition=0)
+                if failure == "abort":
+                    raise ValueError(failure)
+        assert ("could not be aborted" in caplog.text) == (failure == "abort")
+        await commit_order(producer, b"tea")
+    assert await committed(connection, "orders") == [b"tea"]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("code", [ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, ErrorCode.NOT_LEADER_OR_FOLLOWER])
+async def test_a_transaction_whose_batch_fails_in_a_failover_can_be_repeated(
+    connection: Connection, code: ErrorCode
+) -> None:
+    async with Producer(connection, delivery_timeout_ms=1_000) as producer:
+        with pytest.raises(Aborted), failing_appends(connection.engine, code):
+            await commit_order(producer, b"tea")
+        await commit_order(producer, b"tea")
+    assert await committed(connection, "orders") == [b"tea"]
+
+
+@pytest.mark.virtual_time
+async def test_a_batch_of_a_cancelled_commit_is_not_sent_later(connection: Connection) -> None:
+    async with Producer(connection) as producer:
+        with pytest.raises(TimeoutError), failing_appends(connection.engine):
+            async with asyncio.timeout(0.5), producer.transaction() as t:
+                delivery = t.send("orders", b"cancelled", partition=0)
+        assert delivery.exception() is not None
+        await commit_order(producer, b"tea")
+    assert await committed(connection, "orders") == [b"tea"]
+
+
+@pytest.mark.virtual_time
+async def test_a_stored_commit_succeeds_although_its_repetition_is_fenced(
+    connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    transactions = connection.engine.transactions
+
+    async def lose_response(*args: Any, commit: bool) -> None:
+        monkeypatch.undo()
+        await transactions.end(*args, commit=commit)
+        await transactions.init_producer("shop", 60_000)
+        raise KafkaError(ErrorCode.REQUEST_TIMED_OUT)
+
+    monkeypatch.setattr(transactions, "end", lose_response)
+    async with Producer(connection, transactional_id="shop") as producer:
+        await commit_order(producer, b"tea")
+        for _ in range(2):
+            with pytest.raises(Fenced):
+                await producer.transaction().__aenter__()
+            await transactions.forget("shop")  # it stays fenced when the id of its successor has expired
+            await asyncio.sleep(2)
+    assert await committed(connection, "orders") == [b"tea"]
+
+
+@pytest.mark.virtual_time
+async def test_an_idle_producer_is_fenced_at_its_next_commit(connection: Connection) -> None:
+    async with Producer(connection, transactional_id="shop") as producer:
+        await commit_order(producer, b"tea")
+        await connection.engine.transactions.init_producer("shop", 60_000)
+        with pytest.raises(Fenced):
+            await commit_order(producer, b"fenced")
+
+
+@pytest.mark.virtual_time
+async def test_only_the_default_time_out_is_lowered_to_the_limit_of_the_cluster(valkey: Server) -> None:
+    async with Connection(valkey.unix_url, transaction_timeout_ms_max=5_000) as connection:
+        async with Producer(connection) as producer:
+            await commit_order(producer, b"tea")
+        async with Producer(connection, transaction_timeout_ms=5_001) as producer:
+            with raises_code(ErrorCode.INVALID_TRANSACTION_TIMEOUT):
+                await commit_order(producer, b"tea")

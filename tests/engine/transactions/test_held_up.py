@@ -100,6 +100,7 @@ async def test_an_open_transaction_continues(engine: Engine, name: str) -> None:
 async def test_lost_offsets_of_a_group_are_committed(
     producer: TransactionalProducer, engine: Engine, valkey: Server
 ) -> None:
+    await engine.offsets.commit("billing", [Commit("orders", 0, 0)])  # a snapshot restores only the keys that it has
     await producer.commit_offset("billing", Commit("orders", 0, 7))
     before = Snapshot(valkey, "rb:{g:billing}:*")
     await producer.end()
@@ -115,6 +116,7 @@ async def test_lost_offsets_of_a_group_are_committed(
 async def test_the_next_transaction_commits_offsets_after_a_lost_marker(
     producer: TransactionalProducer, engine: Engine, valkey: Server
 ) -> None:
+    await engine.offsets.commit("billing", [Commit("orders", 0, 0)])  # a snapshot restores only the keys that it has
     await producer.commit_offset("billing", Commit("orders", 0, 7))
     before = Snapshot(valkey, "rb:{g:billing}:*")
     await producer.end()

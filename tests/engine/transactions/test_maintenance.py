@@ -156,3 +156,86 @@ async def test_a_master_that_fails_gets_one_check_at_a_time_and_all_after_its_re
         assert min(gaps_s) >= maintenance.RETRY_S * 0.99
         for producer in producers:
             await until_state(producer, COMPLETE_ABORT)
+
+
+@pytest.mark.virtual_time
+async def test_each_id_is_maintained_by_one_worker_while_workers_and_ids_change(valkey: Server) -> None:
+    async with opened(valkey, 19_092) as first, opened(valkey) as client:
+        names: list[str] = []
+
+        async def add_ids_and_check(*workers: Engine) -> None:
+            for new_count in (0, 8):
+                for _ in range(new_count):
+                    names.append(f"shop-{len(names):02}")
+                    await TransactionalProducer(client, names[-1]).begin()
+                await asyncio.sleep(1)
+                assert sorted(name for worker in workers for name in worker.transactions.maintained) == names
+
+        await add_ids_and_check(first)
+        async with opened(valkey, 19_093) as second:
+            await add_ids_and_check(first, second)
+        await client.workers.refresh()
+        await client.transactions.forget(names.pop())
+        await add_ids_and_check(first)
+        assert not client.transactions.maintained
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("port", [0, 19_092], ids=["without workers", "worker"])
+async def test_a_shorter_time_out_applies_to_the_next_transaction(
+    valkey: Server, port: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    tasks_before = asyncio.all_tasks()
+    async with opened(valkey, port) as engine:
+        producer = TransactionalProducer(engine)
+        await producer.begin(timeout_ms=60_000)
+        await asyncio.sleep(2)
+        await producer.begin(timeout_ms=1_000)
+        await engine.transactions.add("shop", producer.producer, groups=["g"])
+        await asyncio.sleep(0.9)
+        assert (await producer.state()).state == ONGOING
+        await asyncio.sleep(1)
+        assert (await producer.state()).state == COMPLETE_ABORT
+    await until(lambda: asyncio.all_tasks() <= tasks_before)
+    assert "ERROR" not in caplog.text
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("error", [KafkaError(ErrorCode.REQUEST_TIMED_OUT), ValueError()], ids=["outage", "bug"])
+async def test_all_overdue_transactions_are_aborted_soon_after_checks_have_failed(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    async def fail(name: str) -> None:
+        raise error.with_traceback(None)
+
+    monkeypatch.setattr(maintenance, "AT_ONCE", 2)
+    monkeypatch.setattr(maintenance, "RETRY_S", 1)
+    monkeypatch.setattr(outages, "START_MS", 0)
+    async with opened(valkey) as engine:
+        with monkeypatch.context() as patch:
+            patch.setattr(engine.transactions, "get", fail)
+            for name in "abcdef":
+                producer = await engine.transactions.init_producer(name, 1_000)
+                await engine.transactions.add(name, producer, groups=["g"])
+            await asyncio.sleep(1)
+        await asyncio.sleep(3.5)
+        assert engine.transactions.ended["timed out"] == 6
+
+
+@pytest.mark.virtual_time
+async def test_an_id_stays_listed_unless_two_checks_in_a_row_miss_it(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A new id is listed before it is stored."""
+    async with opened(valkey) as client:
+        await TransactionalProducer(client).begin(timeout_ms=100)
+    async with opened(valkey, 19_092) as engine:
+        get = engine.transactions.get
+        misses = [True, False, True, False, False]
+
+        async def get_or_miss(name: str) -> object:
+            return None if misses and misses.pop(0) else await get(name)
+
+        monkeypatch.setattr(engine.transactions, "get", get_or_miss)
+        await until(lambda: not misses)
+        assert await engine.transactions.list_ids() == ["shop"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any
@@ -14,12 +15,14 @@ from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.log import Append
+from redbroker.engine.memory.storage import MemoryStorage
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.transactions import markers
 from redbroker.engine.transactions.writes import encode_transaction
 from redbroker.machines.transaction import COMPLETE_COMMIT
 from redbroker.settings.config import Settings
-from tests.support.engines import either_engine, read_partition
+from tests.engine.transactions.test_transactions import failing_appends, seen, visible
+from tests.support.engines import either_engine, engine_on, read_partition
 from tests.support.errors import code_of, raises_code
 from tests.support.failures import configured
 from tests.support.servers import Server
@@ -190,3 +193,70 @@ async def test_groups_without_offsets_are_soon_forgotten(
         await producer.end()
         known = used or valkey.command("EXISTS", "rb:{g:g}:offsets")
         assert valkey.command("TTL", "rb:{g:g}:offset_transactions") in ([-1] if known else range(1, 301))
+
+
+async def test_consumers_wait_for_the_oldest_open_transaction(topic: Topic, engine: Engine) -> None:
+    first, second, third = producers = [TransactionalProducer(engine, name) for name in ("one", "two", "three")]
+    for producer in producers:
+        await producer.begin()
+        await producer.write(topic, 0, producer.name.encode())
+    for producer, commit, stable_offset in ((second, False, 0), (first, True, 2), (third, False, 6)):
+        await producer.end(commit=commit)
+        assert (await committed(engine, topic)).last_stable_offset == stable_offset
+    assert await visible(engine, topic) == [b"one"]
+
+
+@pytest.mark.virtual_time
+async def test_a_worker_writes_markers_to_a_topic_that_it_does_not_know_yet(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with engine_on(valkey) as engine, engine_on(valkey) as other:
+        await asyncio.sleep(0.1)
+        assert isinstance(other.storage, MemoryStorage)
+        monkeypatch.setattr(other.storage.server, "publish", lambda *_: None)  # the notification is lost
+        topic = await engine.topics.create("orders", 1, {})
+        producer = TransactionalProducer(engine)
+        await producer.begin()
+        await producer.write(topic, 0, b"tea")
+        await other.transactions.end("shop", producer.producer, commit=True)
+        assert await visible(engine, topic) == [b"tea"]
+
+
+@needs_server
+async def test_a_transaction_ends_although_its_topic_is_deleted_during_the_commit(
+    topic: Topic, producer: TransactionalProducer, engine: Engine
+) -> None:
+    await producer.write(topic)
+    with failing_appends(engine, ErrorCode.UNKNOWN_TOPIC_ID):
+        await producer.end()
+        assert (await producer.state()).state == COMPLETE_COMMIT
+
+
+@needs_server
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("lost_keys", ["rb:{orders:0}:*", "rb:{g:g}:*"], ids=["partition", "group"])
+async def test_a_single_lost_marker_keeps_its_outcome_if_the_next_transaction_aborts(
+    topic: Topic, producer: TransactionalProducer, engine: Engine, valkey: Server, lost_keys: str
+) -> None:
+    await producer.write(topic, 0, b"tea")
+    await engine.offsets.commit("g", [Commit("orders", 0, 0)])  # a snapshot restores only the keys that it has
+    await producer.commit_offset("g", Commit("orders", 0, 7))
+    snapshot = Snapshot(valkey, lost_keys)
+    await producer.end()
+    snapshot.restore()
+    await engine.transactions.add("shop", producer.producer, [(topic, 0)], ["g"])
+    await producer.end(commit=False)
+    await asyncio.sleep(0.5)
+    assert not (await producer.state()).is_open
+    assert await seen(engine) == ([b"tea"], 7)
+
+
+async def test_only_a_new_producer_displaces_the_last_transaction_of_another(valkey: Server) -> None:
+    async with engine_on(valkey, producers_max=2) as engine:
+        topic = await engine.topics.create("orders", 1, {})
+        for name, remembered_count in (("one", 1), ("two", 2), ("three", 2)):
+            producer = TransactionalProducer(engine, name)
+            await producer.begin()
+            await producer.write(topic)
+            await producer.end()
+            assert valkey.command("HLEN", "rb:{orders:0}:transactions") == remembered_count

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
@@ -14,20 +14,24 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import UNSTABLE, Commit
+from redbroker.engine.interface import ClientEngine
 from redbroker.engine.keys import GroupKeys, TransactionKeys
 from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.scripts import script
 from redbroker.engine.transactions import transactions
-from redbroker.machines.transaction import ONGOING, PREPARE_COMMIT, ProducerEpoch
+from redbroker.machines.transaction import COMPLETE_COMMIT, ONGOING, PREPARE_COMMIT, ProducerEpoch
 from redbroker.settings.config import Settings
 from redbroker.wire.records import iter_records, read_header
 from tests.support.clusters import a_cluster, a_master
 from tests.support.engines import engine_on, read_partition
 from tests.support.errors import error_of
+from tests.support.failures import configured
 from tests.support.servers import Server
+from tests.support.snapshots import Snapshot
 from tests.support.transactions import TransactionalProducer
 from tests.support.unreliable import Unreliable
+from tests.support.virtual_redis import VirtualRedis
 from tests.support.worker import a_batch
 
 PARTITIONS = 3
@@ -42,6 +46,7 @@ FATAL = frozenset(
 )
 """After these errors, the client begins again."""
 ORDERS = TopicPartition("orders", 0)
+COORDINATOR = "rb:{x:*"
 
 
 async def visible(engine: Engine, topic: Topic, partition: int = 0) -> list[bytes]:
@@ -494,3 +499,230 @@ async def test_a_single_address_that_has_hash_slots_is_tried_once() -> None:
             await producer.begin()  # needs all markers
             assert scripts.sent.count("append") == 2 + 3
             assert await visible(engine, topic) == [b"tea", b"coffee"]
+
+
+# --- transactional ids -----------------------------------------------------------------------------------------
+
+
+async def test_an_invalid_request_stores_nothing(engine: Engine, valkey: Server) -> None:
+    coordinator = engine.transactions
+    longest_ms = engine.settings.transaction_timeout_ms_max
+    for timeout_ms in (0, longest_ms + 1):
+        assert await error_of(coordinator.init_producer("shop", timeout_ms)) is ErrorCode.INVALID_TRANSACTION_TIMEOUT
+    for name in ("", "é" * 501):
+        assert await error_of(coordinator.init_producer(name, 60_000)) is ErrorCode.INVALID_REQUEST
+        assert await error_of(coordinator.add(name, ProducerEpoch(1, 0))) is ErrorCode.INVALID_REQUEST
+    for _ in range(2):
+        unknown = TransactionalProducer(engine)
+        unknown.producer = ProducerEpoch(1, 0)
+        assert (
+            await error_of(unknown.commit_offset("g", Commit("orders", 0, 1))) is ErrorCode.INVALID_PRODUCER_ID_MAPPING
+        )
+    await coordinator.forget("shop")
+    assert await coordinator.refresh_list() == {}
+    assert valkey.command("KEYS", COORDINATOR) == []
+    await coordinator.init_producer("é" * 500, longest_ms)
+
+
+async def test_the_limit_of_ids_rejects_only_new_ones(valkey: Server) -> None:
+    async with engine_on(valkey, transactional_ids_max=2) as engine:
+        coordinator = engine.transactions
+        for name in ("one", "two"):
+            await coordinator.init_producer(name, 60_000)
+        assert await error_of(coordinator.init_producer("three", 60_000)) is ErrorCode.POLICY_VIOLATION
+        await coordinator.init_producer("two", 30_000)
+        assert await coordinator.refresh_list() == {"one": 60_000, "two": 30_000}
+
+
+@pytest.mark.virtual_time
+async def test_an_id_is_not_deleted_while_its_transaction_is_open(
+    written: TransactionalProducer, engine: Engine, valkey: Server
+) -> None:
+    async with engine_on(valkey) as other:
+        await other.transactions.forget("shop")
+        await asyncio.sleep(2)
+        assert await engine.transactions.list_ids() == ["shop"]
+        await written.end()
+        await asyncio.sleep(1)
+        await other.transactions.forget("shop")
+        await asyncio.sleep(2)
+        assert await engine.transactions.list_ids() == valkey.command("KEYS", COORDINATOR) == []
+
+
+@pytest.mark.parametrize("option", ["outlives_restore", "is_private"])
+async def test_an_epoch_that_redis_has_lost_is_fenced_only_by_default(
+    producer: TransactionalProducer, engine: Engine, option: str
+) -> None:
+    lost = producer.producer._replace(epoch=9)
+    assert await error_of(engine.transactions.init_producer("shop", 60_000, lost)) is ErrorCode.PRODUCER_FENCED
+    assert await engine.transactions.init_producer("shop", 60_000, lost, **{option: True}) > lost
+
+
+@pytest.mark.virtual_time
+async def test_each_outcome_is_reported_and_counted_once(
+    producer: TransactionalProducer, topic: Topic, engine: Engine
+) -> None:
+    coordinator = engine.transactions
+    numbers = []
+    for outcome in ("commit", "abort", "commit", "fence", "abort", "time out"):
+        await producer.write(topic)
+        numbers.append(await coordinator.add("shop", producer.producer, groups=["g"]))
+        if outcome == "time out":
+            assert [await coordinator.abort("shop", numbers[-1]) for _ in range(2)] == [True, False]
+        elif outcome != "fence":
+            for _ in range(2):
+                await coordinator.end("shop", producer.producer, commit=outcome == "commit")
+        await producer.begin()
+    assert coordinator.ended == {"committed": 2, "aborted": 3, "timed out": 1}
+    for index, number in enumerate(numbers):
+        assert await coordinator.is_committed("shop", number) == (index in (0, 2))
+    assert not await coordinator.is_committed("unknown", numbers[0])
+    assert await coordinator.get_all(["unknown", "shop"]) == {"shop": await producer.state()}
+
+
+@pytest.mark.virtual_time
+async def test_other_workers_see_that_a_transaction_is_complete(topic: Topic, engine: Engine, valkey: Server) -> None:
+    observer = TransactionalProducer(engine)
+    async with engine_on(valkey) as other:
+        producer = TransactionalProducer(other)
+        await producer.begin()
+        for _ in range(3):
+            await producer.write(topic)
+            await producer.end()
+            await asyncio.sleep(0.5)
+            assert (await observer.state()).state == COMPLETE_COMMIT
+        await producer.write(topic)
+        await producer.end()
+    assert (await observer.state()).state == COMPLETE_COMMIT, "also if its worker stops at once"
+
+
+@pytest.mark.virtual_time
+async def test_a_transaction_begins_by_the_clock_of_redis() -> None:
+    server_ms = 1_000_000_000_000
+    async with Engine.in_memory(Settings(), lambda: server_ms) as engine:
+        assert engine.transactions.now_ms("shop") > server_ms, "before the first reply, its own clock counts"
+        await engine.transactions.get("shop")
+        assert engine.transactions.now_ms("shop") == pytest.approx(server_ms, abs=100)
+        producer = TransactionalProducer(engine)
+        await producer.begin()
+        server_ms += 3_600_000
+        await producer.begin()
+        await engine.transactions.add("shop", producer.producer, groups=["g"])
+        assert (await producer.state()).started_ms == pytest.approx(server_ms, abs=100)
+
+
+# --- Redis rejects or loses writes -----------------------------------------------------------------------------
+
+
+@contextlib.contextmanager
+def failing_appends(
+    engine: Engine | ClientEngine, code: ErrorCode = ErrorCode.NOT_LEADER_OR_FOLLOWER
+) -> Iterator[None]:
+    """Let all batches and markers of an engine fail with this code."""
+
+    def fail(entries: list[Append], **_: Any) -> list[Any]:
+        reply = asyncio.get_running_loop().create_future()
+        reply.set_result(KafkaError(code))
+        return [reply for _ in entries]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(engine.log, "submit", fail)
+        yield
+
+
+async def test_any_worker_can_commit_while_redis_is_full(
+    written: TransactionalProducer, engine: Engine, valkey: Server
+) -> None:
+    async with engine_on(valkey) as written.engine:
+        with configured(valkey, "maxmemory", "1"):
+            await written.end()
+            assert (await written.state()).state == COMPLETE_COMMIT
+    assert await seen(engine) == ([b"tea"], 7)
+
+
+async def test_a_transaction_can_be_described_while_redis_rejects_writes(
+    written: TransactionalProducer, valkey: Server
+) -> None:
+    with configured(valkey, "min-replicas-to-write", "1"):
+        assert (await written.state()).state == ONGOING
+
+
+@pytest.mark.virtual_time
+async def test_missing_markers_delay_the_next_transaction_and_follow_without_a_request(
+    written: TransactionalProducer, engine: Engine
+) -> None:
+    await asyncio.sleep(3)  # after its first check, maintenance waits for the time-out
+    with failing_appends(engine):
+        await written.end()
+        async with asyncio.timeout(5):
+            adding = engine.transactions.add("shop", written.producer, groups=["g"])
+            assert await error_of(adding) is ErrorCode.CONCURRENT_TRANSACTIONS
+        assert (await written.state()).state == PREPARE_COMMIT
+    await asyncio.sleep(3)
+    assert (await written.state()).state == COMPLETE_COMMIT
+    assert await seen(engine) == ([b"tea"], 7)
+
+
+@pytest.mark.virtual_time
+async def test_a_worker_with_late_markers_does_not_overwrite_the_next_transaction(
+    written: TransactionalProducer, topic: Topic, engine: Engine, valkey: Server
+) -> None:
+    async with engine_on(valkey) as other:
+        with failing_appends(engine):
+            await written.end()
+            written.engine = other
+            await written.write(topic, 0, b"coffee")
+            await engine.transactions.add("shop", written.producer, [(topic, 0)], new=False)
+        await asyncio.sleep(3)
+        await written.end()
+    assert await seen(engine) == ([b"tea", b"coffee"], 7)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("kept", ["nothing", "an older epoch", "the epoch"])
+async def test_a_transaction_that_its_coordinator_has_lost_is_aborted_everywhere(
+    topic: Topic, engine: Engine, valkey: VirtualRedis, kept: str
+) -> None:
+    producer = TransactionalProducer(engine)
+    snapshots = {"nothing": Snapshot(valkey, COORDINATOR)}
+    for moment in ("an older epoch", "the epoch"):
+        await producer.begin()
+        snapshots[moment] = Snapshot(valkey, COORDINATOR)
+    await producer.write(topic, 0, b"tea")
+    await producer.commit_offset("g", Commit("orders", 0, 7))
+    snapshots[kept].restore()
+    assert await error_of(producer.commit_offset("other", Commit("orders", 0, 7))) in FATAL
+    await asyncio.sleep(0.1)
+    assert await seen(engine) == ([], -1)
+    assert (await read_partition(engine, topic)).last_stable_offset == 2
+    assert await error_of(producer.end()) in FATAL
+
+
+@pytest.mark.virtual_time
+async def test_a_transaction_that_is_open_again_is_not_committed_by_later_markers(
+    written: TransactionalProducer, topic: Topic, engine: Engine, valkey: VirtualRedis
+) -> None:
+    snapshot = Snapshot(valkey)
+    await written.end()
+    await written.write(topic, 0, b"lost")
+    with failing_appends(engine):
+        await written.end()
+        snapshot.restore()
+    await asyncio.sleep(1)
+    await written.begin()
+    assert await seen(engine) == ([], -1)
+
+
+@pytest.mark.virtual_time
+async def test_a_worker_forgets_an_expired_id_whose_transaction_has_ended(valkey: Server) -> None:
+    """It does not learn of an end at another worker, so then it waits until the id can have expired."""
+    async with engine_on(valkey, transactional_id_expiration_ms=2_000) as engine, engine_on(valkey) as other:
+        for name, coordinator in (("here", engine.transactions), ("elsewhere", other.transactions)):
+            producer = await engine.transactions.init_producer(name, 60_000)
+            await engine.transactions.add(name, producer, groups=["g"])
+            await coordinator.end(name, producer, commit=True)
+            await coordinator.forget(name)
+        for remembered in (["elsewhere"], []):
+            await asyncio.sleep(1.5)
+            await engine.transactions.refresh_list()
+            assert list(engine.transactions.cached()) == remembered

@@ -13,10 +13,13 @@ from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.groups.pending_offsets import PendingOffsets
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import Append, Appended
+from redbroker.engine.metadata.topic import Topic
+from redbroker.machines.transaction import ProducerEpoch
+from tests.engine.transactions.test_transactions import failing_appends, visible
 from tests.support.engines import engine_on
 from tests.support.errors import code_of, error_of
 from tests.support.servers import Server
-from tests.support.transactions import TransactionalProducer
+from tests.support.transactions import Snapshot, TransactionalProducer
 from tests.support.worker import a_batch
 
 
@@ -101,3 +104,78 @@ async def test_offsets_do_not_wait_while_partitions_are_added(
     await asyncio.sleep(0)
     assert engine.transactions.find_open_number_with_group("shop", producer.producer, "g")
     await adding
+
+
+async def append(
+    engine: Engine, topic: Topic, producer: ProducerEpoch, number: int, value: bytes
+) -> Appended | KafkaError:
+    """Append the first batch of a transaction as the SDK does."""
+    batch = a_batch(value, producer_id=producer.id, producer_epoch=producer.epoch, base_sequence=0, transactional=True)
+    return await engine.transactional_writes.append("shop", number, Append.of(topic, 0, batch), 30_000)
+
+
+@pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
+async def test_a_batch_first_ends_the_transaction_whose_marker_is_lost(
+    topic: Topic, producer: TransactionalProducer, engine: Engine, valkey: Server, commit: bool
+) -> None:
+    await producer.write(topic, 0, b"tea")
+    snapshot = Snapshot(valkey, "rb:{orders:0}:*")
+    await producer.end(commit=commit)
+    snapshot.restore()
+    number = await engine.transactions.add("shop", producer.producer, [(topic, 0)])
+    assert isinstance(await append(engine, topic, producer.producer, number, b"coffee"), Appended)
+    await producer.end(commit=not commit)
+    assert await visible(engine, topic) == [b"tea" if commit else b"coffee"]
+
+
+async def test_a_fenced_producer_cannot_write_into_the_transaction_of_its_successor(
+    topic: Topic, producer: TransactionalProducer, engine: Engine
+) -> None:
+    number = await engine.transactions.add("shop", producer.producer, [(topic, 0)])
+    successor = TransactionalProducer(engine)
+    await successor.begin()
+    await engine.transactions.add("shop", successor.producer, [(topic, 0)])
+    await successor.commit_offset("g", Commit("orders", 0, 1))
+    assert await error_of(producer.write(topic)) is ErrorCode.PRODUCER_FENCED
+    assert await error_of(producer.commit_offset("g", Commit("orders", 0, 7))) is ErrorCode.PRODUCER_FENCED
+    assert code_of(await append(engine, topic, producer.producer, number, b"late")) is ErrorCode.PRODUCER_FENCED
+
+
+async def test_no_batch_joins_a_transaction_whose_outcome_is_decided(
+    topic: Topic, producer: TransactionalProducer, engine: Engine
+) -> None:
+    await producer.write(topic)
+    with failing_appends(engine):
+        await engine.transactions.end("shop", producer.producer, commit=True, bumps=False)
+        entering = engine.transactional_writes.enter("shop", producer.producer, [(topic, 0)], add=False)
+        assert await error_of(entering) is ErrorCode.INVALID_TXN_STATE
+
+
+@pytest.mark.virtual_time
+async def test_offsets_do_not_join_an_ended_transaction_whose_marker_is_lost(
+    producer: TransactionalProducer, valkey: Server
+) -> None:
+    await producer.commit_offset("g", Commit("orders", 0, 1))
+    snapshot = Snapshot(valkey, "rb:{g:g}:*")
+    async with engine_on(valkey) as other:
+        await other.transactions.end("shop", producer.producer, commit=True)
+    snapshot.restore()
+    await asyncio.sleep(2)
+    assert await error_of(producer.commit_offset("g", Commit("orders", 0, 7))) is ErrorCode.PRODUCER_FENCED
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("client", ["kafka", "sdk"])
+async def test_a_lost_marker_is_written_again_although_no_consumer_waits(
+    topic: Topic, producer: TransactionalProducer, engine: Engine, valkey: Server, client: str
+) -> None:
+    number = await engine.transactions.add("shop", producer.producer, [(topic, 0)])
+    if client == "sdk":
+        await append(engine, topic, producer.producer, number, b"tea")
+    else:
+        await producer.write(topic, 0, b"tea")
+    snapshot = Snapshot(valkey, "rb:{orders:0}:*")
+    await producer.end()
+    snapshot.restore()
+    await asyncio.sleep(30)
+    assert await visible(engine, topic) == [b"tea"]
