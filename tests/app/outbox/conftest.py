@@ -8,6 +8,7 @@ import pytest
 import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
+from tests.app.outbox.virtual_table import VirtualTable
 from tests.support.outbox_service import METADATA
 from tests.support.postgres import INITDB, Postgres
 from tests.support.tools import missing
@@ -52,3 +53,11 @@ async def database(url: sa.URL, engine: sa.Engine, driver: str) -> AsyncIterator
     async_engine = create_async_engine(url)
     yield async_engine
     await async_engine.dispose()
+
+
+@pytest.fixture
+def table(valkey: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[VirtualTable]:
+    """The database of a test with the marker `virtual_time`."""
+    table = VirtualTable(valkey.url, tmp_path, monkeypatch)
+    yield table
+    table.engine.dispose()

@@ -12,6 +12,7 @@ from redbroker.app.hosting import stalls
 from redbroker.app.outbox import backlog, dispatcher, lock, reader, relay
 from redbroker.app.outbox.events import Event
 from redbroker.base.progress import DueStep
+from tests.app.outbox.virtual_table import VirtualTable
 from tests.support.apps import host_of
 from tests.support.outbox_service import column
 from tests.support.relays import RelayWatch, Service
@@ -178,3 +179,62 @@ async def test_the_first_copies_of_each_key_are_in_order_with_two_relays(
             committed += values
         await until(lambda: set(watch.stored) == set(committed) and first["waiting"] == 0)
     assert group_by_key(list(dict.fromkeys(watch.stored))) == group_by_key(committed)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("limit", "retry_ms"),
+    [("HELD_ROWS_MAX", 1), ("HELD_BYTES_MAX", None), ("TOPIC_KEYS_MAX", None), ("TOPIC_BYTES_MAX", 1)],
+)
+async def test_no_further_send_begins_at_a_limit(
+    table: VirtualTable, monkeypatch: pytest.MonkeyPatch, limit: str, retry_ms: int | None
+) -> None:
+    monkeypatch.setattr(dispatcher, limit, 2_000 if "BYTES" in limit else 2)
+    audits = [letter * 500 for letter in "abc"]  # each is also its key
+    table.send_s = dict.fromkeys(audits[:2], 10)
+    async with table.build_service(poll="500ms").app:
+        for value in audits:
+            table.commit(value, topic="audit")
+            table.run("UPDATE redbroker_outbox SET retry_ms = ?", retry_ms)
+            await asyncio.sleep(2.5)
+        table.commit("ann:1")
+        await asyncio.sleep(1)
+        assert table.begun == audits[:2] + (["ann:1"] if "TOPIC" in limit else [])
+        await asyncio.sleep(7)
+        assert sorted(table.stored) == sorted([*audits, "ann:1"])
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("first_send_s", [0.02, 3])
+async def test_full_memory_is_taken_only_from_a_key_that_hangs(
+    table: VirtualTable, monkeypatch: pytest.MonkeyPatch, first_send_s: float
+) -> None:
+    """Otherwise the relay would read the backlog of a busy key again and again."""
+    monkeypatch.setattr(dispatcher, "HELD_ROWS_MAX", 10)
+    values = [f"ann:{number}" for number in range(80)]
+    table.commit(*values)
+    table.send_s = dict.fromkeys(values, 0.02) | {"ann:0": first_send_s}
+    async with table.build_service().app:
+        await asyncio.sleep(0.5)
+        table.commit("bob:1")
+        await asyncio.sleep(2.4)
+        assert "bob:1" in table.stored
+        await asyncio.sleep(4)
+    assert group_by_key(table.stored)["ann"] == values
+    assert table.read_count < 4 * len(values)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("same_column", ["id", "event_id"])
+async def test_the_outcome_of_a_send_changes_no_other_row(table: VirtualTable, same_column: str, fails: bool) -> None:
+    """SQLite uses the id of a discarded row again, and a user can add a corrected copy of a row."""
+    table.commit("ann:1")
+    table.send_s["ann:1"] = 1
+    table.errors = {"ann:1": ValueError()} if fails else {}
+    async with table.build_service().app:
+        await asyncio.sleep(0.5)
+        other_column = "event_id" if same_column == "id" else "id"
+        table.run(f"UPDATE redbroker_outbox SET {other_column} = 7, value = ?", b"ann:2")
+        await asyncio.sleep(1.5)
+    assert "ann:2" in table.stored

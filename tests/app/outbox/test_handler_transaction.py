@@ -7,7 +7,7 @@ import random
 import subprocess
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -360,6 +360,9 @@ async def test_a_mistake_fails_the_record(engine: sa.Engine, mistake: Callable[.
     ("mistake", "message"),
     [
         (lambda mails: mails.blocking.send(bytes(20_000_000)), "DeliveryError"),
+        (lambda mails: mails.blocking.send(b"", unique="x" * 1_001), "DeliveryError"),
+        (lambda mails: mails.blocking.send(b"").status(), "result="),
+        (lambda mails: (mails.blocking.send(mail) for mail in [b""]), "returned a generator"),
         (lambda mails: mails.blocking.send(b"", result=True).result(), "cannot wait for its result"),
         (lambda mails: mails.blocking.send(b"", result=True).cancel(), "cannot cancel it"),
     ],
@@ -541,3 +544,68 @@ async def test_is_new_warns_once_of_sends_that_can_be_lost(
         await t.send("orders", b"1")
         await t.send("orders", b"2")
     assert caplog.text.count("subscribe(inbox=inbox)") == (way != "outbox")
+
+
+@pytest.mark.parametrize("driver", ["pysqlite", "aiosqlite"])
+@pytest.mark.parametrize(("to", "result"), [("sent", None), (None, b"unused")])
+async def test_only_a_result_for_to_is_sent_and_hooks_are_outside_of_the_transaction(
+    database: Any, engine: sa.Engine, to: str | None, result: bytes | None
+) -> None:
+    app = RedBroker()
+    app.outbox(database)
+    sent = app.topic("sent")
+    commits = []
+
+    @app.around_handler
+    def send_afterwards(ctx: Context) -> Iterator[None]:
+        yield
+        with pytest.raises(RuntimeError, match="No transaction is open"):
+            _ = ctx.db
+        _ = sent.send(b"hook")
+
+    def bill(order: bytes, ctx: Context) -> bytes | None:
+        sa.event.listen(getattr(ctx.db, "sync_session", ctx.db), "after_commit", commits.append)
+        return result
+
+    async def bill_async(order: bytes, ctx: Context) -> bytes | None:
+        return bill(order, ctx)
+
+    subscribe = app.topic("orders").subscribe(group="g", inbox=app.inbox(database), to=to)
+    subscribe(bill if database is engine else bill_async)
+    async with app.test() as t:
+        await t.send("orders", b"")
+        assert await t.sent(sent) == [b"hook"]
+    assert len(commits) == 1
+
+
+@pytest.mark.parametrize("driver", ["aiosqlite"])
+async def test_a_task_that_outlives_its_handler_cannot_send_but_can_cancel_its_job(database: Any) -> None:
+    app = RedBroker()
+    app.outbox(database)
+    mails = app.queue("mails")
+    has_returned = asyncio.Event()
+    tasks = []
+
+    async def continue_later(job: Any) -> None:
+        await has_returned.wait()
+        with pytest.raises(RuntimeError, match="transaction has ended"):
+            await mails.send(b"late")
+        assert await job.cancel()
+
+    @app.topic("orders").subscribe(group="g", inbox=app.inbox(database))
+    async def bill(order: bytes) -> None:
+        job = await mails.send(order, delay="1h", result=True)
+        tasks.append(asyncio.create_task(continue_later(job)))
+
+    async with app.test() as t:
+        await t.send("orders", b"")
+        has_returned.set()
+        await tasks[0]
+
+
+@sqlite
+def test_an_outbox_in_another_database_is_refused(engine: sa.Engine) -> None:
+    app = RedBroker()
+    app.outbox(sa.create_engine("sqlite:///unused.db"))
+    with pytest.raises(ValueError, match="none in the inbox's database"):
+        app.topic("orders").subscribe(group="g", inbox=app.inbox(engine), to="sent")(print)

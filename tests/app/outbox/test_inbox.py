@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import json
 import logging
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from redbroker import (
+    Avro,
     BatchContext,
     Connection,
     Context,
@@ -18,10 +20,13 @@ from redbroker import (
     RedBroker,
     Retry,
 )
+from redbroker.app.outbox.inbox import ROWS_MAX
 from redbroker.engine.groups.offsets import Commit
+from tests.app.outbox.virtual_table import VirtualTable
 from tests.operations.renaming.test_moving import rename
 from tests.support.command import own_process
 from tests.support.outbox_service import column
+from tests.support.outbox_tenants import create_tables
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -391,3 +396,145 @@ async def test_an_event_is_known_after_a_rename_of_its_group(valkey: Server, url
         await connection.engine.offsets.commit("new", [Commit("orders", 0, 0)])
     assert await run_service("new", event_count=2) == [False, True]
     assert await run_service("unrelated", event_count=3) == [True, True, True]
+
+
+@pytest.mark.parametrize("driver", ["pysqlite"])
+@pytest.mark.parametrize("has_schema", [False, True])
+async def test_an_event_is_the_same_with_another_schema_id(valkey: Server, engine: sa.Engine, has_schema: bool) -> None:
+    registry = {"schema_registry_url": "mock://inbox"}
+    app = RedBroker(valkey.url, **registry)
+    options = {"value": int | None, "value_schema": Avro('"int"')} if has_schema else {}
+    orders = app.topic("orders", partitions=1, **options)
+    offsets = []
+    orders.subscribe(group="g", inbox=app.inbox(engine))(lambda value, ctx: offsets.append(ctx.record.offset))
+    async with app:
+        for doc, values in (("old", [1]), ("new", [1, 2, None])):
+            relay = RedBroker(valkey.url, **registry)
+            schema = Avro(json.dumps({"type": "int", "doc": doc}))
+            topic = relay.topic("orders", partitions=1, value=int, value_schema=schema)
+            async with relay:
+                for value in values:
+                    await topic.send(value, key=b"ann", headers={"outbox-id": "orders/1"})
+        await until(lambda: 3 in offsets)
+    assert offsets == ([0, 2, 3] if has_schema else [0, 1, 2, 3])
+
+
+@pytest.mark.parametrize("driver", ["pysqlite"])
+async def test_a_repeat_is_no_warning_and_each_direct_call_is_new(
+    engine: sa.Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    app = RedBroker()
+    inbox = app.inbox(engine)
+    orders = app.topic("orders", partitions=1)
+    orders.subscribe(group="other", to="copies")(lambda value: value)
+    answers = []
+    contexts = []
+
+    def ask(event: Any) -> None:
+        with engine.begin() as db:
+            answers.append(inbox.is_new(db, event))
+
+    @orders.subscribe(group="billing")
+    async def bill(value: bytes, ctx: Context) -> None:
+        contexts.append(ctx)
+        ask(ctx)
+
+    @app.queue("work").function
+    async def work(job: Job) -> None:
+        ask(job)
+
+    async with app.test() as t:
+        for _ in range(2):
+            await t.send(orders, b"", headers={"outbox-id": "orders/1"})
+            await work()
+        ask(contexts[0])
+    assert (answers, count_warnings(caplog, "inbox")) == ([True, True, False, True, False], 0)
+    with pytest.raises(TypeError, match="no event"):
+        ask("orders/1")
+
+
+@pytest.mark.virtual_time
+async def test_only_a_renamed_group_shares_its_events_with_its_former_name(valkey: Server, table: VirtualTable) -> None:
+    async def deliver(numbers: list[int], **former_names: str | None) -> dict[str, list[int]]:
+        app = RedBroker(valkey.url)
+        inbox = app.inbox(table.engine)
+        orders = app.topic("orders", value=int, partitions=1)
+        handled = {group: [] for group in former_names}
+
+        async def handle(number: int, ctx: Context) -> None:
+            with table.engine.begin() as db:
+                if inbox.is_new(db, ctx):
+                    handled[ctx.group].append(number)
+
+        for group, former_name in former_names.items():
+            orders.subscribe(group=group, formerly=former_name)(handle)
+        async with app:
+            for number in numbers:
+                await orders.send(number, headers={"outbox-id": f"orders/{number}"})
+            await until(lambda: all(numbers[-1] in new for new in handled.values()))
+        return handled
+
+    assert await deliver([1], old=None) == {"old": [1]}
+    assert await deliver([1, 2], new="old", other=None) == {"new": [2], "other": [1, 2]}
+    assert await deliver([1, 2, 3], old=None) == {"old": [3]}
+
+
+@pytest.mark.virtual_time
+async def test_old_rows_are_deleted_in_chunks_also_after_an_outage(valkey: Server, table: VirtualTable) -> None:
+    app = RedBroker(valkey.url)
+    app.inbox(table.engine, keep="2s")
+    table.run("INSERT INTO redbroker_inbox SELECT key, value FROM json_each(?)", [*range(2 * ROWS_MAX + 1), 9e15])
+    oldest_ms = set()
+    table.before_statement = lambda _: oldest_ms.update(*table.run("SELECT min(expires_ms) FROM redbroker_inbox"))
+    table.failing_verb = "DELETE"
+    async with app:
+        await asyncio.sleep(3)
+        table.failing_verb = None
+        await asyncio.sleep(2)
+    assert table.run("SELECT expires_ms FROM redbroker_inbox") == [(9e15,)]
+    assert oldest_ms >= {0, ROWS_MAX, 2 * ROWS_MAX}
+    assert len(table.statements) < 10
+
+
+async def test_a_row_that_is_renewed_during_its_deletion_stays(valkey: Server, engine: sa.Engine) -> None:
+    app = RedBroker(valkey.url)
+    app.inbox(engine, keep="1s")
+    column(engine, "INSERT INTO redbroker_inbox VALUES ('old', 1), ('renewed', 1) RETURNING id")
+    with engine.connect() as db:
+        db.exec_driver_sql("UPDATE redbroker_inbox SET expires_ms = 9e15 WHERE id = 'renewed'")
+        async with app:
+            await until(lambda: column(engine, "SELECT pid FROM pg_locks WHERE NOT granted"))
+            db.commit()
+            await until(lambda: "old" not in column(engine, "SELECT id FROM redbroker_inbox"))
+    assert column(engine, "SELECT id FROM redbroker_inbox") == ["renewed"]
+
+
+async def test_only_is_new_uses_the_inbox_of_a_tenant_and_both_expire(valkey: Server, engine: sa.Engine) -> None:
+    create_tables(engine, "public", "acme")
+    app = RedBroker(valkey.url)
+    inbox = app.inbox(engine, keep="1s")
+    tables = []
+
+    @sa.event.listens_for(engine, "before_cursor_execute")
+    def choose_tenant(db: sa.Connection, cursor: Any, sql: str, *_: object) -> None:
+        if "redbroker_inbox" in sql:
+            cursor.execute("SET LOCAL search_path = acme")
+
+    list_rows = "SELECT 'public' FROM public.redbroker_inbox UNION ALL SELECT 'acme' FROM acme.redbroker_inbox"
+
+    @app.topic("orders").subscribe(group="billing", inbox=inbox)
+    def bill(value: bytes, ctx: Context) -> None:
+        tables.extend(ctx.db.scalars(sa.text(list_rows)))
+
+    @app.topic("refunds").subscribe(group="refunding")
+    def refund(value: bytes, ctx: Context) -> None:
+        with engine.begin() as db:
+            inbox.is_new(db, ctx)
+            tables.extend(db.scalars(sa.text(list_rows)))
+
+    async with app:
+        for count, topic in enumerate(("orders", "refunds"), 1):
+            await app.topics[topic].send(b"")
+            await until(lambda c=count: sum(health["handled"] for health in app.health()["subscriptions"]) == c)
+            await until(lambda: not column(engine, list_rows))
+    assert tables == ["public", "acme"]

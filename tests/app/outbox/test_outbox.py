@@ -17,6 +17,7 @@ from redbroker import (
     SerializationError,
     SettingsError,
 )
+from redbroker.app.outbox.relay_watch import NO_RELAY
 from tests.support.outbox_service import METADATA, column
 from tests.support.servers import free_port
 
@@ -113,6 +114,7 @@ def test_mistakes_are_refused(engine: sa.Engine) -> None:
         for kind, text, call in (
             (SerializationError, "value", lambda: outbox.add(db, orders, "one")),
             (TypeError, "of this app", lambda: outbox.add(db, RedBroker().topic("orders"), b"")),
+            (TypeError, "no topic", lambda: outbox.add(db, "orders", 1)),
             (TypeError, "every=", lambda: outbox.add(db, app.queue("q"), b"", every="1m")),
             (TypeError, "session or connection", lambda: outbox.add(engine, orders, 1)),
             (RuntimeError, "AUTOCOMMIT", lambda: outbox.add(commits, orders, 1)),
@@ -170,3 +172,22 @@ async def test_the_outbox_sends_to_the_chosen_queue(engine: sa.Engine) -> None:
             job_id = outbox.add(db, deliver.options(queue="urgent"))
         await t.settle()
         assert await app.job(job_id).result() == "urgent"
+
+
+@pytest.mark.parametrize("driver", ["pysqlite"])
+async def test_add_warns_only_without_a_relay(engine: sa.Engine, caplog: pytest.LogCaptureFixture) -> None:
+    app = RedBroker()
+    outbox = app.outbox(engine)
+    orders = app.topic("orders")
+    async with app.test() as t:
+        with engine.begin() as db:
+            outbox.add(db, orders, b"")
+        await t.settle()
+    METADATA.drop_all(engine)
+    async with app.test() as t:  # the next test adds nothing, so it needs no tables
+        await t.send(orders, b"")
+    assert NO_RELAY not in caplog.messages
+    METADATA.create_all(engine)
+    with engine.begin() as db:
+        outbox.add(db, orders, b"")
+    assert NO_RELAY in caplog.messages

@@ -1,5 +1,6 @@
 """A table belongs to one cluster: which processes send its rows, and where these arrive."""
 
+import asyncio
 import json
 import random
 import secrets
@@ -15,11 +16,15 @@ from redbroker import RedBroker
 from redbroker.app.outbox import lock, marks, ownership, relay
 from redbroker.app.outbox.clusters import Cluster, TableState, decide
 from redbroker.client.config import warn_once
+from redbroker.engine.keys import MetaKeys
+from tests.app.outbox.virtual_table import VirtualTable
 from tests.support.outbox_service import column
 from tests.support.repetitions import seeds
 from tests.support.servers import Server
 from tests.support.waiting import until
 from tests.support.worker_process import running_workers
+
+OTHER_CLUSTER = json.dumps({"id": "other", "storage": "redis://127.0.0.1:2", "prefix": "rb", "machine": ""})
 
 
 class Process:
@@ -79,7 +84,9 @@ def driver() -> str:
 
 
 @pytest.fixture(autouse=True)
-def short_delays(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def short_delays(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    if request.node.get_closest_marker("virtual_time"):
+        return
     monkeypatch.setattr(relay, "LOOK_S", 0.05)
     monkeypatch.setattr(lock, "ATTEMPT_S", 0.05)
     monkeypatch.setattr(ownership, "CONFIRM_S", 0.05)
@@ -500,3 +507,109 @@ async def test_a_service_warns_if_it_sends_the_event_of_a_test(
     in_test.add("left over")
     await Process(engine, valkey.url).serve("a")
     assert ownership.SENDS_ROWS_OF_TEST in caplog.text
+
+
+async def claim_for_lost_data(table: VirtualTable) -> None:
+    """Give the table to a cluster that had the address of the present one."""
+    async with table.build_service().app:
+        await asyncio.sleep(0.5)
+    table.run("UPDATE redbroker_relay SET owner = json_set(owner, '$.id', 'lost')")
+
+
+@pytest.mark.virtual_time
+async def test_a_table_follows_its_redis_when_the_lock_of_another_relay_has_expired(
+    table: VirtualTable, caplog: pytest.LogCaptureFixture
+) -> None:
+    await claim_for_lost_data(table)
+    table.run("UPDATE redbroker_relay SET until_ms = NOW_MS + 60000")  # the database's clock was set back
+    table.store_relay_row("relay", "other", left_s=3)
+    service = table.build_service()
+    async with service.app:
+        await asyncio.sleep(2.5)
+        assert service["state"] == "refused"
+        await asyncio.sleep(2)
+        assert service["state"] == "sending"
+    assert [record.levelname for record in caplog.records if "The outbox" in record.message] == ["ERROR", "WARNING"]
+
+
+@pytest.mark.virtual_time
+async def test_its_own_lock_does_not_keep_a_relay_from_following_its_redis(
+    table: VirtualTable, valkey: Server, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with table.build_service().app as app:
+        await asyncio.sleep(0.5)
+        valkey.command("SET", MetaKeys(app.connection.settings.key_prefix).cluster, "next")
+        await asyncio.sleep(2)
+    assert table.run("SELECT json_extract(owner, '$.id') FROM redbroker_relay") == [("next",)]
+    assert [record.levelname for record in caplog.records if "The outbox" in record.message] == ["WARNING"]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("had_cluster", [False, True])
+async def test_a_relay_that_loses_the_race_for_a_table_sends_nothing(
+    table: VirtualTable, caplog: pytest.LogCaptureFixture, had_cluster: bool
+) -> None:
+    def claim_first(sql: str) -> None:
+        if not sql.startswith("SELECT"):
+            table.store_relay_row("cluster", OTHER_CLUSTER, left_s=0)
+            table.before_statement = lambda _: None
+
+    if had_cluster:
+        await claim_for_lost_data(table)
+    table.commit("ann:1")
+    table.run("UPDATE redbroker_outbox SET details = json_remove(details, '$.storage')")
+    table.before_statement = claim_first
+    async with table.build_service().app:
+        await asyncio.sleep(2)
+    assert (table.begun, table.run("SELECT owner FROM redbroker_relay")) == ([], [(OTHER_CLUSTER,)])
+    assert "cannot use its database" not in caplog.text
+
+
+@pytest.mark.virtual_time
+async def test_after_a_move_a_relay_gives_up_its_lock_at_once(table: VirtualTable) -> None:
+    service = table.build_service(lock="20s")
+    async with service.app:
+        await asyncio.sleep(0.5)
+        table.store_relay_row("cluster", OTHER_CLUSTER, left_s=0)
+        await asyncio.sleep(6)
+        table.commit("ann:1")
+        await asyncio.sleep(1)
+        assert (service["state"], table.begun) == ("refused", [])
+        assert table.run("SELECT owner FROM redbroker_relay") == [(OTHER_CLUSTER,)]
+
+
+@pytest.mark.virtual_time
+async def test_only_a_relay_that_borrows_its_table_warns(table: VirtualTable, caplog: pytest.LogCaptureFixture) -> None:
+    table.store_relay_row("relay", "dead", left_s=-1)
+    for value in ("claimed", "owned", "borrowed"):
+        assert "The outbox" not in caplog.text
+        table.commit(value)
+        if value == "borrowed":
+            table.store_relay_row("cluster", OTHER_CLUSTER, left_s=0)
+        async with table.build_service().app:
+            await asyncio.sleep(1)
+        assert value in table.stored
+    assert "belongs to cluster other" in caplog.text
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("has_fixture", "left_s", "warns"),
+    [
+        (False, {"relay": -1, "cluster": 60}, False),
+        (False, {"relay": 60}, True),
+        (True, {}, False),
+        (True, {"relay": 60}, False),
+        (True, {"relay": 60, "cluster": -1}, True),
+    ],
+)
+async def test_a_test_warns_only_of_the_living_relay_of_a_service(
+    table: VirtualTable, valkey: Server, caplog: pytest.LogCaptureFixture, has_fixture: bool, left_s: Any, warns: bool
+) -> None:
+    for row_id in left_s:
+        table.store_relay_row(row_id, "other", left_s[row_id])
+    tested = Process(table.engine, valkey.url, key_prefix="test-0123456789abcdef" if has_fixture else "rb")
+    async with tested.app if has_fixture else tested.app.test() as t:
+        tested.add("a")
+        await (asyncio.sleep(0.5) if has_fixture else t.settle())
+    assert caplog.text.count("database of their own") == warns

@@ -7,6 +7,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from typing import Any
 
@@ -20,6 +21,8 @@ from redbroker import (
 from redbroker.app.hosting.probes.routes import Routes
 from redbroker.app.hosting.probes.state import Watch
 from redbroker.app.outbox import dispatcher, lock, reader, relay
+from redbroker.base.errors import ErrorCode, KafkaError
+from tests.app.outbox.virtual_table import VirtualTable
 from tests.support.apps import host_of
 from tests.support.outbox_service import KEYS, METADATA, column
 from tests.support.postgres import Postgres
@@ -120,7 +123,9 @@ class Shop:
 
 
 @pytest.fixture(autouse=True)
-def short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+def short_pauses(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    if request.node.get_closest_marker("virtual_time"):
+        return
     monkeypatch.setattr(relay, "LOOK_S", 0.05)
     monkeypatch.setattr(dispatcher, "RETRY_MS", 50)
     monkeypatch.setattr(lock, "ATTEMPT_S", 0.05)
@@ -216,3 +221,80 @@ async def test_the_probe_has_the_backlog_without_the_text_of_an_error(valkey: Se
     async with Shop(valkey.url, engine).app as app:
         _, body, _ = await Routes(host_of(app), Watch(host_of(app))).respond("/healthz")
     assert json.loads(body)["outbox"].keys() == {"state", "sent", "waiting", "failed", "oldest_s", "stalls"}
+
+
+@pytest.mark.virtual_time
+async def test_a_stop_finishes_or_cancels_its_sends_and_begins_no_more(table: VirtualTable) -> None:
+    table.commit("ann:1", "ann:2", "bob:1")
+    table.send_s = {"ann:1": 1.5, "bob:1": 60}
+    tasks = asyncio.all_tasks()
+    async with table.build_service().app:
+        await asyncio.sleep(0.5)
+    assert (table.stored, table.list_waiting()) == (["ann:1"], ["ann:2", "bob:1"])
+    assert asyncio.all_tasks() == tasks
+
+
+@pytest.mark.virtual_time
+async def test_neither_the_next_row_of_a_key_nor_a_stop_waits_for_a_poll(table: VirtualTable) -> None:
+    table.commit("ann:1")
+    table.send_s["ann:1"] = 0.3
+    async with table.build_service(poll="3s", lock="1m").app:
+        await until(lambda: table.begun)
+        table.commit("ann:2")
+        await asyncio.sleep(0.5)
+        assert (table.stored, table.list_waiting()) == (["ann:1", "ann:2"], [])
+        stopped_s = time.monotonic()
+    assert time.monotonic() - stopped_s < 0.2
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("verb", ["", "DELETE", "UPDATE redbroker_outbox"])
+async def test_an_outage_of_the_database_repeats_no_send_and_is_logged_once(
+    table: VirtualTable, caplog: pytest.LogCaptureFixture, verb: str
+) -> None:
+    caplog.set_level("INFO", relay.log.name)
+    table.commit("ann:1", "bob:1")
+    table.errors["bob:1"] = ValueError()
+    table.failing_verb = verb
+    service = table.build_service()
+    async with service.app:
+        await asyncio.sleep(14)
+        assert (service["state"], service["stalls"]) == ("unreachable", [])
+        table.failing_verb = None
+        await asyncio.sleep(3)
+        assert (service["state"], service["waiting"], service["failed"]) == ("sending", 1, 1)
+    assert table.begun == ["ann:1", "bob:1"]
+    assert caplog.text.count("the database is away") == caplog.text.count("database again") == 1
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("code", [ErrorCode.REQUEST_TIMED_OUT, ErrorCode.MESSAGE_TOO_LARGE])
+async def test_the_log_offers_no_discard_after_a_timeout(
+    table: VirtualTable, caplog: pytest.LogCaptureFixture, code: ErrorCode
+) -> None:
+    table.commit("ann:1", "bob:1")
+    table.errors["bob:1"] = KafkaError(code, "no luck")
+    async with table.build_service().app:
+        await asyncio.sleep(1)
+    [message] = [record.message for record in caplog.records if "no luck" in record.message]
+    assert ("discard" in message) == (code is ErrorCode.MESSAGE_TOO_LARGE)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("state", ["idle", "busy", "standby"])
+async def test_a_relay_that_waits_leaves_the_database_to_the_service(table: VirtualTable, state: str) -> None:
+    """On SQLite, even a write that changes no row locks the whole database."""
+    table.send_s["ann:1"] = 60
+    async with table.build_service(poll="1s").app:
+        await asyncio.sleep(0.5)
+        if state == "standby":
+            table.store_relay_row("relay", "other", left_s=60)
+        await asyncio.sleep(1)
+        if state != "idle":
+            table.commit("ann:1")
+        table.statements.clear()
+        await asyncio.sleep(5)
+        assert len(table.statements) < 30
+        assert all(sql.startswith("SELECT") for sql in table.statements if "redbroker_outbox" in sql)
+        if state == "standby":
+            assert not [sql for sql in table.statements if "event_id" in sql]

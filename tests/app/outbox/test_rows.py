@@ -165,3 +165,13 @@ def test_a_closed_pipe_is_no_error(engine: sa.Engine, tmp_path: Path, words: str
         arguments = [sys.executable, "-m", "redbroker", *words.split(), APP]
         done = subprocess.run(arguments, cwd=tmp_path, env=environment, stdout=pipe, stderr=subprocess.PIPE)
     assert (done.returncode, done.stderr) == (0, b"")
+
+
+def test_each_event_is_listed_once_and_only_the_named_one_is_retried(
+    install: Install, engine: sa.Engine, events: list[str]
+) -> None:
+    install()
+    column(engine, "UPDATE redbroker_outbox SET retry_ms = 9e15 WHERE id = 3 RETURNING id")
+    assert [event["row"] for event in as_json("outbox", "list", APP)["events"]] == [2, 3, 1]
+    assert as_json("outbox", "retry", APP, "--event", events[2]) == {"retried": 1}
+    assert column(engine, "SELECT id FROM redbroker_outbox WHERE retry_ms < 9e15") == [3]

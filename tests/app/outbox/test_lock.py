@@ -1,0 +1,52 @@
+"""One relay sends at a time, and one that cannot send leaves the lock to others."""
+
+import asyncio
+
+import pytest
+
+from redbroker.engine import Engine
+from tests.app.outbox.virtual_table import VirtualTable
+
+pytestmark = pytest.mark.virtual_time
+HOLDER = "SELECT owner FROM redbroker_relay WHERE id = 'relay' AND until_ms >= NOW_MS"
+
+
+async def test_a_relay_keeps_its_lock_without_a_gap(table: VirtualTable) -> None:
+    first = table.build_service()
+    second = table.build_service()
+    async with first.app:
+        await asyncio.sleep(0.5)
+        async with second.app:
+            for _ in range(20):
+                await asyncio.sleep(0.3)
+                assert (first["state"], second["state"]) == ("sending", "standby")
+
+
+async def test_a_relay_that_has_lost_its_lock_sends_no_more_until_that_expires(table: VirtualTable) -> None:
+    table.commit("ann:1", "ann:2")
+    table.send_s["ann:1"] = 2
+    async with table.build_service().app:
+        await asyncio.sleep(0.5)
+        table.store_relay_row("relay", "other", left_s=4)
+        await asyncio.sleep(3.9)
+        assert table.begun == ["ann:1"]
+        await asyncio.sleep(2)
+        assert table.stored == ["ann:1", "ann:2"]
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_stop_releases_only_the_lock_of_its_relay(table: VirtualTable, is_lost: bool) -> None:
+    async with table.build_service().app:
+        await asyncio.sleep(0.5)
+        if is_lost:
+            table.store_relay_row("relay", "other", left_s=60)
+    assert table.run(HOLDER) == ([("other",)] if is_lost else [])
+
+
+async def test_a_relay_without_redis_lets_its_lock_expire(table: VirtualTable, monkeypatch: pytest.MonkeyPatch) -> None:
+    service = table.build_service()
+    async with service.app:
+        await asyncio.sleep(0.5)
+        monkeypatch.setattr(Engine, "is_reachable", lambda _: asyncio.sleep(0, result=False))
+        await asyncio.sleep(4)
+        assert (service["state"], table.run(HOLDER)) == ("standby", [])
