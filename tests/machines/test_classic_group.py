@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -108,6 +109,129 @@ def test_by_default_a_new_group_waits_longer_if_its_members_join_slowly(took_ms:
     scenario.run(f"wait {delay_ms}")
     assert scenario.group is not None
     assert (scenario.group.state, len(scenario.group.members)) == (COMPLETING, 3)
+
+
+JOINED = "join a new v=3; join b new v=3; wait 300"
+SYNCED = f"{JOINED}; sync a a=A b=B; sync b"
+STATIC = "join a new instance=i protocols=range,sticky; wait 300; sync a a=A"
+FULL = f"settings group_max_size=2; {SYNCED}; join a; join c new v=3"
+"""The limit is reached: a and c have joined the rebalance, and b has not."""
+LARGE = "x" * 600
+SMALL_GROUP = "settings group_bytes_max=1024"
+
+# The commands, and a part of the output of the last one.
+RULES = {
+    "an unknown instance id": (f"{SYNCED}; heartbeat a instance=i", "a: UNKNOWN_MEMBER_ID"),
+    "a heartbeat of another generation": (f"{SYNCED}; heartbeat a g=0", "a: ILLEGAL_GENERATION"),
+    "a repeated assignment": (f"{SYNCED}; sync a a=B b=A", "a: assigned A"),
+    "another subscription": (f"{SYNCED}; join b protocols=range:2", "PreparingRebalance"),
+    "a rebalance ends a waiting sync": (f"{JOINED}; sync b; join c new v=3", "b: REBALANCE_IN_PROGRESS"),
+    "the leader leaves": (f"{SYNCED}; leave a", " b*"),
+    "the leader stays": (
+        f"{STATIC}; join b new v=3; wait 30000; join c new v=3; leave c; join a instance=i; join b",
+        "leader b",
+    ),
+    "the initial delay ends with the rebalance timeout": (
+        "join a new v=3 rebalance=400; wait 200; join b new v=3",
+        "b: delayed until 400",
+    ),
+    "static members get more time to join": (f"{STATIC}; join b new v=3; leave b; wait 30000", "until 60300 a*"),
+    "an expiry extends no rebalance": (f"{SYNCED}; join c new v=3; wait 1000; expire b", "until 30300 a* c"),
+    "an expiry completes a rebalance": (f"{SYNCED}; join a; expire b", "a: joined as a generation 2"),
+    "an unused id expires in an empty group": ("join a new; wait 10000", "Empty generation 0"),
+    "an unused id expires in a rebalance": (f"{SYNCED}; join c new; join a; wait 10000", "a*(joined) b"),
+    "an unused id leaves an empty group": ("join a new; leave a", "Empty generation 0"),
+    "an unused id leaves a rebalance": (f"{SYNCED}; join c new; join a; join b; leave c", "CompletingRebalance"),
+    "a new id with a used instance id": (f"{STATIC}; join b new; join b instance=i", "b: FENCED_INSTANCE_ID"),
+    "a new id with a free instance id": (f"{STATIC}; join b new; join b instance=j", "b: delayed"),
+    "a restart with another protocol": (f"{STATIC}; join b new instance=i protocols=sticky", "generation 2 sticky"),
+    "too many unused ids": ("settings group_max_size=1; join a new; join b new", "b: GROUP_MAX_SIZE_REACHED"),
+    "the last unused id": ("settings group_max_size=1; join a new; join a", "a: delayed"),
+    "a full group and a repeated join": (f"{FULL}; join a; show", "a*(joined)"),
+    "a full group and a new member": (f"{FULL}; join d new v=3", "d: GROUP_MAX_SIZE_REACHED"),
+    "a full group removes a late member": (f"{FULL}; join b; heartbeat b", "b: UNKNOWN_MEMBER_ID"),
+    "a full group forgets an unused id": (
+        f"settings group_max_size=2; join c new; {SYNCED}; join c; join a; join b",
+        "CompletingRebalance",
+    ),
+    "too large assignments": (f"{SMALL_GROUP}; {JOINED}; sync a a={LARGE} b={LARGE}", "a: UNKNOWN_SERVER_ERROR"),
+    "too large subscriptions": (
+        f"{SMALL_GROUP}; {SYNCED}; join a protocols=range:{LARGE}; join c new protocols=range:{LARGE}",
+        "c: GROUP_MAX_SIZE_REACHED",
+    ),
+}
+
+
+def run_commands(commands: str) -> Scenario:
+    scenario = Scenario()
+    for command in commands.split("; "):
+        scenario.run(command)
+    return scenario
+
+
+@pytest.mark.parametrize(("commands", "output"), RULES.values(), ids=RULES)
+def test_a_rare_order_of_requests_has_the_expected_result(commands: str, output: str) -> None:
+    assert output in "\n".join(run_commands(commands).out)
+
+
+def build_join(member_id: str, *protocols: str) -> JoinGroup:
+    offers = tuple((name, b"") for name in protocols)
+    return JoinGroup("", member_id, None, "", "", 10_000, 30_000, "consumer", offers, known_id_required=False)
+
+
+def test_a_new_member_needs_a_protocol_that_all_present_members_support() -> None:
+    """No event changes the earlier group, because it is applied to that again if the result cannot be stored."""
+    group = None
+    for event, accepted in [
+        (Tick(), "xyz"),
+        (build_join("a", "x", "y"), "xy"),
+        (build_join("b", "y", "z"), "y"),
+        (replace(build_join("a", "y", "z"), member_id="a"), "yz"),
+        (build_join("c", "z"), "z"),
+        (replace(build_join("d", "z"), known_id_required=True), "z"),
+        (LeaveGroup((Leave("c"),)), "yz"),
+    ]:
+        earlier = group
+        stored = earlier and earlier.to_json()
+        group = step(earlier, event, ZERO_MS, CONFIG).group
+        assert (earlier and earlier.to_json()) == stored
+        for protocol in "xyz":
+            response = step(group, build_join("new", protocol), ZERO_MS, CONFIG).response
+            assert isinstance(response, Delayed) == (protocol in accepted)
+        assert step(group, build_join("new"), ZERO_MS, CONFIG).response.error is ErrorCode.INCONSISTENT_GROUP_PROTOCOL
+
+
+@pytest.mark.parametrize(
+    ("meanwhile", "output"),
+    [
+        ("sync a", "a: joined as a generation 1 range leader a"),
+        ("leave b", "a: joined as a generation 2 range leader a of a"),
+    ],
+)
+def test_a_delayed_join_that_wakes_late_begins_no_rebalance_but_joins_one(meanwhile: str, output: str) -> None:
+    delayed_join = run_commands("join a new v=3").delayed["a"]
+    scenario = run_commands(f"{JOINED}; {meanwhile}")
+    scenario.send("a", delayed_join)
+    assert scenario.out[-1] == output
+
+
+def test_a_leave_with_wrong_ids_removes_no_member() -> None:
+    scenario = run_commands(f"{STATIC}; join b new v=3")
+    scenario.send("leave", LeaveGroup((Leave(""), Leave("earlier", "i"), Leave("", "j"))))
+    assert scenario.out[-1] == "leave: UNKNOWN_MEMBER_ID FENCED_INSTANCE_ID UNKNOWN_MEMBER_ID"
+
+
+@pytest.mark.parametrize(
+    ("commands", "event", "renewed"),
+    [
+        (SYNCED, Heartbeat("b", 1), {"b"}),
+        (f"join c new v=3; {JOINED}; sync b", SyncGroup("c", 1), {"b"}),
+        (f"{STATIC}; join b new v=3; wait 29999", Tick(), {"a", "b"}),
+    ],
+)
+def test_a_heartbeat_or_the_end_of_a_wait_renews_a_session(commands: str, event: Any, renewed: set[str]) -> None:
+    scenario = run_commands(commands)
+    assert step(scenario.group, event, ZERO_MS + scenario.now_ms + 1, scenario.settings).touched == renewed
 
 
 CONFIG = Settings(

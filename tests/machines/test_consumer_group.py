@@ -20,8 +20,10 @@ from redbroker.machines.assigned_group import HeartbeatResponse
 from redbroker.machines.assignors import NO_PARTITIONS, Partitions
 from redbroker.machines.consumer_group import ConsumerGroup, ConsumerHeartbeat, from_json, step
 from redbroker.machines.group import Expire, GroupContext, Refresh, Tick
+from redbroker.machines.member_label import MemberLabel
 from redbroker.settings.config import Settings
 from redbroker.wire.consumer_protocol import read_assignment, read_subscription, write_assignment
+from tests.machines.consumer_scenarios import Play
 from tests.machines.topics import Topic, of
 from tests.support.errors import code_of
 from tests.support.repetitions import quick_and_long, quick_examples
@@ -346,6 +348,94 @@ def test_a_group_is_subscribed_to_the_names_and_matches_of_its_members(story: St
     assert [story.now.is_subscribed(topic) for topic in ("orders", "later", "clicks", "other")] == [True] * 3 + [False]
     story.heartbeat("b", -1)
     assert not story.now.is_subscribed("clicks")
+
+
+# --- the fields of a heartbeat ---------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("subscription", [{"topics": ("orders",)}, {"pattern": "ord.*"}])
+def test_each_field_is_applied_and_only_all_of_them_repeat_the_assignment(story: Story, subscription: Any) -> None:
+    fields = {"rebalance_timeout_ms": 1_000, "owned": of(ORDERS, *range(6)), **subscription}
+    story.heartbeat("a", 0, **subscription)
+    assert story.heartbeat("a", 1, **fields).assigned == fields["owned"]
+    for name, value in fields.items():
+        other_fields = {key: fields[key] for key in fields.keys() - {name}}
+        assert story.heartbeat("a", 1, **other_fields).assigned is None
+        heartbeat = ConsumerHeartbeat("a", 1, **{name: value})
+        assert not heartbeat.only_renews_session
+        assert heartbeat.subscribes == (name in subscription)
+
+
+def test_a_member_keeps_the_fields_that_a_heartbeat_leaves_out(story: Story) -> None:
+    story.join("a", instance_id="pod-0", rack_id="east", assignor="range")
+    story.heartbeat("a", 1)
+    member = story.now.members["a"]
+    assert (member.instance_id, member.rack_id, member.assignor) == ("pod-0", "east", "range")
+
+
+def test_an_epoch_before_the_previous_one_is_fenced_even_without_partitions(story: Story) -> None:
+    for member in "abc":
+        story.join(member)
+        story.settle()
+    assert story.heartbeat("a", 2, owned=NO_PARTITIONS).member_epoch == 3
+    for epoch in (1, 4):
+        assert code_of(story.heartbeat("a", epoch, owned=NO_PARTITIONS)) == ErrorCode.FENCED_MEMBER_EPOCH
+
+
+def test_a_static_member_can_repeat_its_join_but_sends_no_heartbeat_after_it_has_left(story: Story) -> None:
+    assert story.join("a", instance_id="pod-0") == story.join("a", instance_id="pod-0")
+    story.join("b")
+    story.settle()
+    story.heartbeat("a", -2)
+    assert code_of(story.heartbeat("a", 1, owned=NO_PARTITIONS)) == ErrorCode.FENCED_MEMBER_EPOCH
+
+
+@pytest.mark.parametrize(("instance_id", "epoch", "stays"), [("i", -2, True), ("i", -1, False), (None, -2, False)])
+def test_only_a_static_member_can_leave_temporarily(story: Story, instance_id: Any, epoch: int, stays: bool) -> None:
+    story.join("a", instance_id=instance_id)
+    story.heartbeat("a", epoch)
+    assert bool(story.now.members) == stays
+
+
+def test_a_static_member_without_partitions_can_restart(story: Story) -> None:
+    story.join("a", "later", instance_id="pod-0")
+    story.heartbeat("a", -2)
+    assert story.join("b", "later", instance_id="pod-0") == HeartbeatResponse("b", 1, NO_PARTITIONS)
+
+
+def test_an_added_topic_does_not_extend_a_revocation_and_a_second_revocation_has_a_new_epoch(story: Story) -> None:
+    story.join("a")
+    story.join("b")
+    kept = story.heartbeat("a", 1).assigned
+    story.now_ms = 500
+    story.heartbeat("a", 1, topics=("orders", "later"))
+    assert story.now.next_deadline_ms == 1_000
+    story.join("c")
+    assert story.heartbeat("a", 1, owned=kept).member_epoch == 2
+
+
+def test_the_time_of_a_postponed_assignment_is_a_deadline() -> None:
+    play = Play()
+    for line in ("topics orders=2", "interval 1000", "join a orders", "join b orders"):
+        play.do(line)
+    assert play.group.next_deadline_ms == 1_000
+
+
+@pytest.mark.parametrize(
+    ("topics", "pattern", "handlers"),
+    [
+        (("orders",), "retry.*", {"orders": ("shop", "bill")}),
+        (("orders",), None, {}),
+        (("orders", "clicks"), "retry.*", {}),
+        (None, "retry.*", {}),
+    ],
+)
+def test_a_group_remembers_only_the_handler_of_a_subscription(
+    story: Story, topics: Any, pattern: Any, handlers: Any
+) -> None:
+    story.join("a", topics=topics, pattern=pattern, label=MemberLabel("shop", "web-1", 7, "bill"))
+    story.heartbeat("a", -1)
+    assert story.now.handlers == handlers
 
 
 # --- any order of events ------------------------------------------------------------------------------------------

@@ -7,19 +7,27 @@ import os
 import signal
 import socket
 import subprocess
+from collections import Counter
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from functools import partial
 from typing import Any
 from uuid import uuid4
 
 import pytest
 
-from redbroker.base.errors import ErrorCode
+from redbroker.base.background import cancel_and_wait
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.connection import Connection
 from redbroker.client.consumer import membership
+from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.consumer.consumer import Consumer, RebalanceListener
-from redbroker.machines.assignors import NO_PARTITIONS
+from redbroker.engine.metadata.topic import Topic
+from redbroker.machines.assigned_group import HeartbeatResponse
+from redbroker.machines.assignors import NO_PARTITIONS, Partitions
 from redbroker.machines.consumer_group import ConsumerHeartbeat
-from redbroker.machines.reconciliation import LEAVE_STATIC
+from redbroker.machines.reconciliation import LEAVE, LEAVE_STATIC
 from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, orders, reader, values
 from tests.support.servers import Server
@@ -380,3 +388,263 @@ async def test_a_static_member_is_fenced_if_another_one_takes_its_instance_id(
                 await fenced.getmany(timeout_ms=20_000)
             assert not fenced.assignment()
             assert listener.calls == [("assigned", {FIRST}), ("lost", {FIRST})]
+
+
+# --- the protocol, one heartbeat at a time -----------------------------------------------------------------------
+
+
+class Coordinator:
+    """Holds each heartbeat of one member until the test responds. `changes` has the calls of the member's listener."""
+
+    def __init__(self, connection: Connection, topic: Topic) -> None:
+        self.engine = connection.engine
+        self.topic = topic
+        self.requests: list[ConsumerHeartbeat] = []
+        self.changes: list[tuple[str, list[int]]] = []
+        self.listener_lock = asyncio.Lock()  # the listener does not return while the test holds it
+        self.listener_error: Exception | None = None
+        self.reruns: Counter[Any] = Counter()
+        self.ids_to_remove: set[str] = set()
+        self.task: asyncio.Task[None] | None = None
+        self._responses: asyncio.Queue[HeartbeatResponse | ErrorCode] = asyncio.Queue()
+
+    def start(self, *, is_remote: bool = False, **config: Any) -> membership.Membership:
+        member = membership.Membership(
+            replace(self.engine, is_remote=is_remote),
+            ConsumerConfig(group_id="billing", **{"heartbeat_interval_ms": 500, **config}),
+            ("orders",),
+            "retry.*",
+            assign=partial(self._record, "assign"),
+            revoke=partial(self._record, "revoke"),
+            lose=partial(self._record, "lose"),
+            reruns=self.reruns,
+            ids_to_remove=self.ids_to_remove,
+            default_assignor="range",
+        )
+        self.task = asyncio.create_task(member.run())
+        return member
+
+    async def _record(self, change: str, partitions: frozenset[TopicPartition]) -> None:
+        async with self.listener_lock:
+            self.changes.append((change, sorted(index for _, index in partitions)))
+        if self.listener_error:
+            raise self.listener_error
+
+    async def receive(self, group: str, request: ConsumerHeartbeat) -> HeartbeatResponse:
+        self.requests.append(request)
+        response = await self._responses.get()
+        if isinstance(response, ErrorCode):
+            raise KafkaError(response)
+        return response
+
+    def partitions(self, *indexes: int) -> Partitions:
+        return frozenset((self.topic.id.hex, index) for index in indexes)
+
+    async def respond(self, result: int | ErrorCode, *assigned: int, **fields: Any) -> ConsumerHeartbeat:
+        """Respond to the next heartbeat with an epoch or an error, let the member react, and return the heartbeat."""
+        await until(lambda: self.requests, 5)
+        request = self.requests.pop()
+        if assigned:
+            fields["assigned"] = self.partitions(*assigned)
+        response = result if isinstance(result, ErrorCode) else HeartbeatResponse(request.member_id, result, **fields)
+        self._responses.put_nowait(response)
+        await asyncio.sleep(0.02)
+        return request
+
+
+@pytest.fixture
+async def coordinator(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Coordinator]:
+    coordinator = Coordinator(connection, await orders(connection, partitions=3))
+    monkeypatch.setattr(connection.engine.groups, "consumer_heartbeat", coordinator.receive)
+    await connection.engine.groups.wait_for_change("billing", 0, 0.01)  # the first wait subscribes, and ends early
+    yield coordinator
+    await cancel_and_wait(coordinator.task)
+
+
+@pytest.mark.virtual_time
+async def test_a_revocation_is_reported_after_the_listener_has_returned_and_until_the_group_knows_it(
+    coordinator: Coordinator,
+) -> None:
+    member = coordinator.start()
+    await coordinator.respond(1, 0, 1, 2)
+    assert not member.rebalancing
+    async with coordinator.listener_lock:
+        await coordinator.respond(1, 0, 1)
+        assert (await coordinator.respond(1)).owned is None
+        assert member.rebalancing
+    await until(lambda: coordinator.requests, 0.05)  # without waiting for the interval
+    assert (await coordinator.respond(ErrorCode.COORDINATOR_NOT_AVAILABLE)).owned == coordinator.partitions(0, 1)
+    assert (await coordinator.respond(2)).owned == coordinator.partitions(0, 1)
+    assert (await coordinator.respond(2)).only_renews_session
+    assert coordinator.changes == [("assign", [0, 1, 2]), ("revoke", [2])]
+
+
+@pytest.mark.virtual_time
+async def test_a_revocation_that_ends_during_the_report_of_another_is_reported_too(coordinator: Coordinator) -> None:
+    coordinator.start()
+    await coordinator.respond(1, 0, 1, 2)
+    async with coordinator.listener_lock:
+        await coordinator.respond(1, 0, 1)
+        await coordinator.respond(1, 0)
+    async with coordinator.listener_lock:  # between the two revocations
+        await until(lambda: coordinator.requests)
+    await asyncio.sleep(0.01)
+    assert (await coordinator.respond(1)).owned == coordinator.partitions(0, 1)
+    assert (await coordinator.respond(2)).owned == coordinator.partitions(0)
+
+
+@pytest.mark.virtual_time
+async def test_a_rebalance_continues_if_the_listener_fails(
+    coordinator: Coordinator, caplog: pytest.LogCaptureFixture
+) -> None:
+    coordinator.listener_error = ValueError("of the listener")
+    coordinator.start()
+    await coordinator.respond(1, 0)
+    await coordinator.respond(2, 1)
+    assert coordinator.changes == [("assign", [0]), ("revoke", [0]), ("assign", [1])]
+    assert "of the listener" in caplog.text
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("error", [ErrorCode.UNKNOWN_MEMBER_ID, ErrorCode.FENCED_MEMBER_EPOCH])
+async def test_a_removed_member_loses_its_partitions_and_joins_again_after_its_transaction(
+    coordinator: Coordinator, error: ErrorCode
+) -> None:
+    member = coordinator.start()
+    first_join = await coordinator.respond(1, 0, 1)
+    async with member.transaction_lock:
+        async with coordinator.listener_lock:
+            await coordinator.respond(1, 0)  # this revocation must not finish, because it would commit
+            member.reassign(FIRST)
+            await coordinator.respond(error)
+        await asyncio.sleep(1)
+        assert not coordinator.requests
+    assert await coordinator.respond(3) == first_join
+    await coordinator.respond(3, 0, 1)
+    assert coordinator.changes == [("assign", [0, 1]), ("lose", [0, 1]), ("assign", [0, 1])]
+    assert coordinator.reruns == {"lost_partition": 2}
+
+
+@pytest.mark.virtual_time
+async def test_an_owned_partition_is_reassigned_after_the_transaction(coordinator: Coordinator) -> None:
+    member = coordinator.start()
+    await coordinator.respond(1, 0, 1)
+    async with member.transaction_lock:
+        member.reassign(FIRST)
+        member.reassign(TopicPartition("orders", 2))
+        await asyncio.sleep(0.1)
+        assert coordinator.changes[1:] == [("lose", [0])]
+    await asyncio.sleep(0.1)
+    await cancel_and_wait(coordinator.task)
+    member.reassign(FIRST)  # too late
+    await asyncio.sleep(0.1)
+    assert coordinator.changes[1:] == [("lose", [0]), ("assign", [0])]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_a_member_sends_its_settings_when_it_joins_and_repeats_them_to_a_broker_after_an_error(
+    coordinator: Coordinator, is_remote: bool
+) -> None:
+    coordinator.start(is_remote=is_remote, client_rack="east", session_timeout_ms=9_000, rebalance_timeout_ms=7_000)
+    join = await coordinator.respond(1, 0)
+    assert (join.rack_id, join.rebalance_timeout_ms, join.owned) == ("east", 7_000, NO_PARTITIONS)
+    assert join.session_timeout_ms == (0 if is_remote else 9_000)
+    assert (await coordinator.respond(ErrorCode.REQUEST_TIMED_OUT)).only_renews_session
+    assert not coordinator.requests, "the retry has a delay"
+    assert (await coordinator.respond(1)).needs_full_response == is_remote
+    assert (await coordinator.respond(1)).only_renews_session
+
+
+@pytest.mark.virtual_time
+async def test_an_assignment_with_a_topic_that_the_broker_does_not_know_yet_is_requested_again(
+    coordinator: Coordinator,
+) -> None:
+    coordinator.start(is_remote=True)
+    await coordinator.respond(1, assigned=frozenset({(uuid4().hex, 0)}))
+    assert (await coordinator.respond(1, 0, 1)).needs_full_response
+    await coordinator.engine.topics.delete("orders")
+    await coordinator.respond(1, 0)  # a deleted topic is unknown, too
+    assert coordinator.changes == [("assign", [0, 1]), ("revoke", [1])]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("assignor", "error", "is_fatal"),
+    [
+        (None, ErrorCode.UNSUPPORTED_ASSIGNOR, False),
+        ("uniform", ErrorCode.UNSUPPORTED_ASSIGNOR, True),
+        (None, ErrorCode.GROUP_AUTHORIZATION_FAILED, True),
+    ],
+)
+async def test_a_rejected_member_joins_again_only_without_an_assignor_that_the_user_did_not_choose(
+    coordinator: Coordinator, assignor: str | None, error: ErrorCode, is_fatal: bool
+) -> None:
+    member = coordinator.start(group_remote_assignor=assignor)
+    assert (await coordinator.respond(error)).assignor == (assignor or "range")
+    assert bool(member.fatal) == is_fatal
+    assert [request.assignor for request in coordinator.requests] == ([] if is_fatal else [None])
+    assert coordinator.changes == []
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("result", [LEAVE, ErrorCode.UNKNOWN_MEMBER_ID])
+async def test_a_member_first_removes_its_predecessor_that_could_not_leave(
+    coordinator: Coordinator, caplog: pytest.LogCaptureFixture, result: int
+) -> None:
+    earlier = coordinator.start()
+    await coordinator.respond(1, 0)
+    await cancel_and_wait(coordinator.task)
+    await asyncio.gather(earlier.leave(), coordinator.respond(ErrorCode.REQUEST_TIMED_OUT))
+    assert earlier.member_id in caplog.text
+    assert (earlier.epoch, earlier.owned, earlier.target) == (0, NO_PARTITIONS, NO_PARTITIONS)
+    await asyncio.wait_for(earlier.leave(), 1)  # sends nothing
+    member = coordinator.start()
+    for response in (ErrorCode.REQUEST_TIMED_OUT, result):
+        assert await coordinator.respond(response) == ConsumerHeartbeat(earlier.member_id, LEAVE)
+    for _ in range(2):
+        assert (await coordinator.respond(1)).member_id == member.member_id
+
+
+@pytest.mark.virtual_time
+async def test_a_member_that_waits_for_partitions_asks_more_often_and_reports_the_wait(
+    coordinator: Coordinator, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(membership, "MENTION_AFTER_S", 0.4)
+    monkeypatch.setattr(membership, "EXPLAIN_AFTER_S", 0.9)
+    caplog.set_level("INFO", membership.log.name)
+    member = coordinator.start(heartbeat_interval_ms=1_000)
+    for _ in range(2):
+        levels = []
+        for _ in range(6):  # 250 ms each
+            caplog.clear()
+            await coordinator.respond(1, reconciled=False)
+            levels.append([record.levelname for record in caplog.records if "waiting" in record.message])
+        assert levels == [[], [], ["INFO"], [], ["WARNING"], []]
+        assert member.rebalancing
+        assert member.list_due_steps()
+        await coordinator.respond(1)
+        await asyncio.sleep(0.9)
+        assert not member.list_due_steps()
+
+
+@pytest.mark.virtual_time
+async def test_an_overdue_session_is_confirmed_only_by_a_new_heartbeat(coordinator: Coordinator) -> None:
+    member = coordinator.start(session_timeout_ms=1_500)
+    await coordinator.respond(1, 0)
+    await asyncio.sleep(1)
+    await asyncio.wait_for(member.confirm_session(), 0.01)
+    [first_step] = member.list_due_steps()
+    await asyncio.sleep(1.2)
+    confirming = asyncio.create_task(member.confirm_session())
+    await coordinator.respond(1)  # sent more than a session timeout ago
+    assert not confirming.done()
+    assert coordinator.requests, "the next heartbeat follows at once"
+    assert member.list_due_steps()[0].marker != first_step.marker
+    await coordinator.respond(1)
+    assert confirming.done()
+
+
+def test_partitions_are_formatted_as_ranges() -> None:
+    partitions = [TopicPartition("invoices", 0), *(TopicPartition("orders", index) for index in (5, 0, 1, 2))]
+    assert membership.format_partitions(partitions) == "invoices 0, orders 0-2 5"

@@ -20,14 +20,18 @@ from redbroker.engine.groups import groups as groups_module
 from redbroker.engine.groups.group_types import step
 from redbroker.engine.groups.maintenance import Maintenance
 from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.keys import GroupKeys
 from redbroker.engine.transactions.members import abort_member_transactions
 from redbroker.machines.assignors import NO_PARTITIONS
 from redbroker.machines.classic_group import ClassicGroup, Heartbeat, JoinGroupResponse, Leave, LeaveGroup, SyncGroup
 from redbroker.machines.consumer_group import ConsumerHeartbeat
-from redbroker.machines.group import Delayed
+from redbroker.machines.group import Delayed, Expire, Tick
 from redbroker.machines.reconciliation import LEAVE_STATIC
 from redbroker.machines.share_group import ShareHeartbeat
+from redbroker.machines.streams.heartbeat import StreamsHeartbeat
+from redbroker.machines.streams.topology import Topology
 from redbroker.settings.config import Settings
+from tests.engine.groups.group_requests import Call, heartbeat, intercept, load_member_ids
 from tests.support.engines import engine_on
 from tests.support.errors import error_of
 from tests.support.failures import configured
@@ -692,12 +696,6 @@ async def test_a_summary_that_cannot_be_read_hides_no_group(valkey: Server) -> N
 # --- waiting for changes -----------------------------------------------------------------------------------------
 
 
-def heartbeat(member_id: str, epoch: int = 0, **fields: Any) -> ConsumerHeartbeat:
-    if not epoch:
-        fields = {"rebalance_timeout_ms": 5_000, "topics": ("orders",), "owned": NO_PARTITIONS, **fields}
-    return ConsumerHeartbeat(member_id, epoch, **fields)
-
-
 async def no_change(engine: Engine, version: int) -> None:
     """A wait may return too early, as the first one does after it subscribed, but not three times."""
     for _ in range(3):
@@ -915,3 +913,319 @@ async def test_an_event_that_breaks_the_state_machine_fails_alone(
     group = await engine.groups.get("g")
     assert group is not None
     assert sorted(group.members) == ["ann", "cid"]
+
+
+# --- races and repeats ---------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+async def unchecked(valkey: Server) -> AsyncIterator[Engine]:
+    """An engine without regular checks: only the test removes members. `orders` has two partitions."""
+    async with opened(valkey, group_tend_ms=600_000, worker_heartbeat_ms=500, worker_timeout_ms=1_500) as engine:
+        await engine.topics.create("orders", 2)
+        yield engine
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(("sends_heartbeat", "remaining"), [(True, ["a", "b"]), (False, ["b"])])
+async def test_a_heartbeat_that_overtakes_the_expiry_keeps_the_member(
+    unchecked: Engine, monkeypatch: pytest.MonkeyPatch, sends_heartbeat: bool, remaining: list[str]
+) -> None:
+    groups = unchecked.groups
+    await groups.step("g", heartbeat("a", session_timeout_ms=500))
+    await asyncio.sleep(0.6)
+
+    async def overtake(call: Call) -> Any:
+        if sends_heartbeat:
+            assert await groups.heartbeat("g", "a", 1, protocol="consumer")
+        return await call()
+
+    intercept(monkeypatch, unchecked, "swap_group", overtake)
+    async with asyncio.timeout(5):
+        await asyncio.gather(groups.step("g", Expire(("has left", "a"))), groups.step("g", heartbeat("b")))
+    assert await load_member_ids(unchecked) == remaining
+
+
+@pytest.mark.virtual_time
+async def test_a_change_that_reaches_redis_twice_has_the_response_of_the_first_time(
+    unchecked: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def send_twice(call: Call) -> Any:
+        await call()
+        return await call()
+
+    await unchecked.groups.step("g", heartbeat("a"))
+    intercept(monkeypatch, unchecked, "swap_group", send_twice)
+    assert (await unchecked.groups.step("g", heartbeat("a", -1))).member_epoch == -1
+    assert await load_member_ids(unchecked) == []
+
+
+@pytest.mark.virtual_time
+async def test_a_process_with_an_outdated_group_applies_each_event_once_and_in_order(
+    unchecked: Engine, other: Engine
+) -> None:
+    groups = unchecked.groups
+    await groups.step("g", heartbeat("a"))
+    await other.groups.consumer_heartbeat("g", heartbeat("b"))
+    await groups.step("g", heartbeat("b", -1))  # this process has not seen b yet
+    await other.groups.consumer_heartbeat("g", heartbeat("c"))
+    events = [heartbeat("d"), heartbeat("a", -1), heartbeat("e"), heartbeat("e", -1)]
+    async with asyncio.timeout(5):
+        await asyncio.gather(*(groups.step("g", event) for event in events))
+    assert await load_member_ids(other) == ["c", "d"]
+    assert (await groups.step("g", heartbeat("f"))).member_epoch == 9
+
+
+@pytest.mark.virtual_time
+async def test_a_request_that_loses_every_race_gets_a_retriable_error(
+    unchecked: Engine, other: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def overtake(call: Call) -> Any:
+        await other.groups.step("g", heartbeat("b"))
+        return await call()
+
+    intercept(monkeypatch, unchecked, "swap_group", overtake, times=1_000)
+    async with asyncio.timeout(5):
+        assert await error_of(unchecked.groups.step("g", heartbeat("a"))) is ErrorCode.COORDINATOR_NOT_AVAILABLE
+    assert await load_member_ids(other) == ["b"]
+
+
+@pytest.mark.virtual_time
+async def test_a_request_that_is_cancelled_during_the_write_disturbs_no_other(
+    unchecked: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def cancel_first(call: Call) -> Any:
+        first.cancel()
+        return await call()
+
+    intercept(monkeypatch, unchecked, "swap_group", cancel_first)
+    first, second = (asyncio.create_task(unchecked.groups.step("g", heartbeat(name))) for name in "ab")
+    assert (await asyncio.wait_for(second, 5)).member_id == "b"
+
+
+@pytest.mark.virtual_time
+async def test_waiting_requests_get_a_retriable_error_when_the_worker_stops(
+    unchecked: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    intercept(monkeypatch, unchecked, "swap_group", lambda call: asyncio.sleep(60))
+    requests = []
+    for name in ("being written", "queued"):
+        requests.append(asyncio.create_task(error_of(unchecked.groups.step("g", heartbeat(name)))))
+        await asyncio.sleep(0.01)
+    async with asyncio.timeout(5):
+        await unchecked.groups.close()
+        assert await asyncio.gather(*requests) == [ErrorCode.COORDINATOR_NOT_AVAILABLE] * 2
+    assert await load_member_ids(unchecked) == []
+
+
+@pytest.mark.virtual_time
+async def test_requests_of_one_batch_do_not_wait_for_each_other(unchecked: Engine) -> None:
+    members = [Member(unchecked.groups, "g", name) for name in "abc"]
+    await enter_together(*members)
+    async with asyncio.timeout(0.1):
+        leading, *following = await asyncio.gather(*(member.join() for member in members))
+        await asyncio.gather(members[1].sync(following[0]), members[0].sync(leading), members[2].sync(following[1]))
+    assert {member.generation for member in members} == {leading.generation}
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("pause", ["none", "event loop", "timeout", "swap_group", "load_group", "member_heartbeat"])
+async def test_a_pause_postpones_the_deadline_of_a_revocation_once(
+    unchecked: Engine, monkeypatch: pytest.MonkeyPatch, pause: str
+) -> None:
+    groups = unchecked.groups
+    for event in (heartbeat("a", rebalance_timeout_ms=1_000), heartbeat("b"), heartbeat("a", 1)):
+        await groups.step("g", event)
+
+    async def delay(call: Call) -> Any:
+        await asyncio.sleep(1.2)
+        if pause == "timeout":
+            raise KafkaError(ErrorCode.REQUEST_TIMED_OUT)
+        return await call()
+
+    if pause == "none":
+        await asyncio.sleep(1.2)
+    elif pause == "event loop":
+        block_loop(1.2)
+    elif pause == "timeout":
+        intercept(monkeypatch, unchecked, "load_group", delay)
+        assert await error_of(groups.get("g")) is ErrorCode.COORDINATOR_NOT_AVAILABLE
+    else:
+        intercept(monkeypatch, unchecked, pause, delay)
+        await groups.get("g")
+        await groups.heartbeat("g", "b", 2, protocol="consumer")
+    await groups.step("g", heartbeat("c"))
+    await asyncio.sleep(1)
+    await groups.step("g", Tick())
+    assert ("a" in await load_member_ids(unchecked)) == (pause != "none")
+    await asyncio.sleep(0.5)
+    await groups.step("g", Tick())
+    assert await load_member_ids(unchecked) == ["b", "c"]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(("has_deadline", "limit_s"), [(False, 0.5), (True, 3)])
+async def test_a_group_changes_although_every_write_is_slow(
+    unchecked: Engine, monkeypatch: pytest.MonkeyPatch, has_deadline: bool, limit_s: float
+) -> None:
+    async def delay(call: Call) -> Any:
+        await asyncio.sleep(0.4)
+        return await call()
+
+    for name in "ab":
+        await unchecked.groups.step("g", heartbeat(name))
+    if has_deadline:
+        await unchecked.groups.step("g", heartbeat("a", 1))
+    intercept(monkeypatch, unchecked, "swap_group", delay, times=1_000)
+    await asyncio.wait_for(unchecked.groups.step("g", heartbeat("c")), limit_s)
+    assert await load_member_ids(unchecked) == ["a", "b", "c"]
+
+
+# --- what heartbeats and commits read instead of the group ---------------------------------------------------------
+
+
+@pytest.mark.virtual_time
+async def test_a_heartbeat_is_enough_only_with_the_protocol_and_the_epoch_of_the_member(unchecked: Engine) -> None:
+    groups = unchecked.groups
+    await groups.handle("g", heartbeat("new", topics=("clicks",)))
+    old = Member(groups, "g", "old")
+    await old.enter()
+    epoch = old.generation
+    assert not await groups.heartbeat("g", "new", 1, protocol="consumer"), "it must learn the new epoch"
+    await groups.consumer_heartbeat("g", heartbeat("new", 1))
+    for member_id, own_protocol in (("new", "consumer"), (old.member_id, "classic")):
+        for protocol in ("classic", "consumer", "share"):
+            assert await groups.heartbeat("g", member_id, epoch, protocol=protocol) == (protocol == own_protocol)
+    assert await error_of(groups.heartbeat("g", old.member_id, epoch + 1)) is ErrorCode.ILLEGAL_GENERATION
+    assert await error_of(groups.consumer_heartbeat("g", heartbeat("new", epoch + 1))) is ErrorCode.FENCED_MEMBER_EPOCH
+    assert await error_of(groups.heartbeat("none", "new", epoch, protocol="consumer")) is ErrorCode.UNKNOWN_MEMBER_ID
+    changed = await groups.consumer_heartbeat("g", heartbeat("new", epoch, topics=("orders",)))
+    assert changed.member_epoch == epoch + 1
+    assert not await old.heartbeat(), "it must join again"
+
+
+@pytest.mark.virtual_time
+async def test_an_instance_id_fences_other_members_only_while_it_is_in_use(unchecked: Engine) -> None:
+    earlier, later = (Member(unchecked.groups, "g", name, instance_id="pod-0") for name in "ab")
+    await earlier.enter()
+    await later.enter()
+    assert await error_of(earlier.heartbeat()) is ErrorCode.FENCED_INSTANCE_ID
+    await unchecked.groups.handle("g", LeaveGroup((Leave(later.member_id),)))
+    assert await error_of(earlier.heartbeat()) is ErrorCode.UNKNOWN_MEMBER_ID
+
+
+@pytest.mark.virtual_time
+async def test_a_commit_with_an_earlier_epoch_is_accepted_only_for_partitions_that_the_member_has_kept(
+    unchecked: Engine,
+) -> None:
+    send = partial(unchecked.groups.consumer_heartbeat, "g")
+    await send(heartbeat("a"))
+    await send(heartbeat("b"))
+    kept = (await send(heartbeat("a", 1))).assigned
+    assert (await send(heartbeat("a", 1, owned=kept))).member_epoch == 2
+    commit = partial(unchecked.offsets.commit, "g", member_id="a", epoch=1)
+    await commit([Commit("orders", 0, 5)])
+    assert await error_of(commit([Commit("orders", 1, 5)])) is ErrorCode.STALE_MEMBER_EPOCH
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("key", ["head", "state"])
+async def test_a_group_with_an_evicted_key_begins_again_without_its_members(
+    unchecked: Engine, other: Engine, valkey: Server, key: str
+) -> None:
+    await unchecked.groups.step("g", heartbeat("a"))
+    valkey.command("DEL", f"rb:{{g:g}}:{key}")
+    joined = await other.groups.consumer_heartbeat("g", heartbeat("b"))
+    assert len(joined.assigned or ()) == 2
+    assert await error_of(other.groups.consumer_heartbeat("g", heartbeat("a", 1))) is ErrorCode.UNKNOWN_MEMBER_ID
+
+
+async def test_members_join_and_stay_while_redis_is_full(engine: Engine, valkey: Server) -> None:
+    await engine.groups.step("g", heartbeat("a"))
+    with configured(valkey, "maxmemory", "1"):
+        assert await engine.groups.heartbeat("g", "a", 1, protocol="consumer")
+        assert (await engine.groups.step("g", heartbeat("b"))).member_epoch == 2
+
+
+@pytest.mark.parametrize("case", ["moved", "outdated", "without head", "partition"])
+async def test_the_earlier_key_of_a_group_is_used_only_in_place_of_a_missing_value(
+    unchecked: Engine, valkey: Server, case: str
+) -> None:
+    keys = GroupKeys(unchecked.settings.key_prefix, "7")
+    [earlier_key] = keys.earlier_state
+    await unchecked.groups.step("7", heartbeat("a"))
+    valkey.command("RENAME", keys.state, earlier_key)
+    if case == "outdated":
+        await unchecked.groups.step("7", heartbeat("b"))
+    elif case == "without head":
+        valkey.command("DEL", keys.head)
+    elif case == "partition":  # partition 7 of a topic `g` has the same key
+        valkey.command("DEL", earlier_key)
+        valkey.command("HSET", earlier_key, "end", 5)
+    async with opened(valkey) as restarted:
+        group = await restarted.groups.get("7")
+    assert (group and list(group.members)) == {"moved": ["a"], "outdated": ["a", "b"]}.get(case)
+    assert valkey.command("EXISTS", earlier_key) == (case != "moved")
+
+
+@pytest.mark.virtual_time
+async def test_heartbeats_keep_a_member_of_a_streams_group(valkey: Server) -> None:
+    async with opened(valkey, group_streams_session_timeout_ms=500) as engine:
+        response = await engine.groups.streams_heartbeat("g", StreamsHeartbeat("a", 0, topology=Topology(0, ())))
+        for _ in range(5):
+            await asyncio.sleep(0.3)
+            response = await engine.groups.streams_heartbeat("g", StreamsHeartbeat("a", response.member_epoch))
+        assert await load_member_ids(engine) == ["a"]
+
+
+@pytest.mark.virtual_time
+async def test_a_pattern_loses_the_topics_that_become_invisible(unchecked: Engine) -> None:
+    send = partial(unchecked.groups.consumer_heartbeat, "g")
+    unchecked.groups.limit_patterns(lambda *_: ("orders",))
+    assert (await send(heartbeat("a", topics=None, pattern="ord.*", principal="User:ann"))).assigned
+    await send(heartbeat("a", 1, principal="User:ann"))
+    unchecked.groups.limit_patterns(lambda *_: ())
+    assert (await send(heartbeat("a", 1, principal="User:ann"))).assigned == NO_PARTITIONS
+
+
+# --- deleting and listing ------------------------------------------------------------------------------------------
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("use", ["none", "commit", "member"])
+async def test_a_group_is_not_deleted_as_unused_if_it_was_used_meanwhile(unchecked: Engine, use: str) -> None:
+    groups = unchecked.groups
+    await groups.step("g", heartbeat("a"))
+    await groups.step("g", heartbeat("a", -1))
+    _, version = await groups.get_versioned("g")
+    if use == "commit":
+        await unchecked.offsets.commit("g", [Commit("orders", 0, 1)])
+    elif use == "member":
+        await groups.step("g", heartbeat("a"))
+        await groups.step("g", heartbeat("a", -1))
+    await groups.delete_unused("g", version)
+    assert bool(await groups.get("g")) == bool(await groups.list()) == (use != "none")
+
+
+@pytest.mark.virtual_time
+async def test_the_list_and_the_count_of_rebalances_follow_each_change(unchecked: Engine, other: Engine) -> None:
+    groups = unchecked.groups
+
+    async def list_names(**filters: list[str]) -> list[str]:
+        return sorted(group.name for group in await groups.list(**filters))
+
+    await unchecked.offsets.commit("simple", [Commit("orders", 0, 1)])
+    share_join = ShareHeartbeat("a", 0, topics=("orders",))
+    assert await error_of(groups.share_heartbeat("simple", share_join)) is ErrorCode.GROUP_ID_NOT_FOUND
+    for name in ("g", "g", "h", "i"):
+        await groups.step(name, heartbeat("a"))
+    for name in "hi":
+        await groups.step(name, heartbeat("a", -1))
+    assert await list_names(types=["Consumer"]) == ["g", "h", "i"]
+    assert await list_names(states=["EMPTY"]) == ["h", "i", "simple"]
+    await groups.delete(["h"])
+    assert groups.rebalances == {"g": 1, "i": 2}
+    await other.groups.delete(["i"])
+    await groups.refresh_list()
+    assert groups.rebalances == {"g": 1}
+    assert [name for name in "ghi" if groups.is_cached(name)] == ["g"]
