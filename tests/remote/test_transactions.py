@@ -20,8 +20,6 @@ from tests.support.waiting import until
 from tests.support.whole_log import read_all
 from tests.support.worker_process import WorkerProcess
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture(scope="module", params=["worker", pytest.param("kafka", marks=pytest.mark.matrix)])
 def url(request: pytest.FixtureRequest) -> Iterator[str]:

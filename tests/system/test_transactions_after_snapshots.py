@@ -24,7 +24,7 @@ from tests.support.virtual_redis import VirtualRedis
 from tests.system.test_handlers_after_truncation import read_all, send
 from tests.system.test_services_after_snapshots import MASTERS, billing, count_invoices
 
-pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
+pytestmark = pytest.mark.virtual_time
 
 COORDINATOR = "*{x:*"
 WATCHED_S = 25

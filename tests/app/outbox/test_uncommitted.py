@@ -19,9 +19,6 @@ from redbroker import RedBroker
 from redbroker.app.outbox.uncommitted import NOT_COMMITTED, log
 from tests.support.outbox_service import column
 
-pytestmark = pytest.mark.slow
-
-
 LOST = [NOT_COMMITTED % "orders"]
 ENDINGS = ["nothing", "commit", "rollback", "raise"]
 

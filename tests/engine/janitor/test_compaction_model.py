@@ -18,9 +18,6 @@ from redbroker.wire.records import Record, build_batch, iter_records, read_heade
 from tests.support.log_transactions import LogWriter, read_committed
 from tests.support.repetitions import in_long
 
-pytestmark = pytest.mark.slow
-
-
 DAY_MS = 86_400_000
 WEEK_MS = 7 * DAY_MS
 ROUND_MS = DAY_MS // 2

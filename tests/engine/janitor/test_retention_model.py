@@ -21,9 +21,6 @@ from redbroker.settings.config import Settings
 from redbroker.wire.records import Record, build_batch
 from tests.support.tiered import LOCAL_NOTHING, copy, local_range, tiered_engine
 
-pytestmark = pytest.mark.slow
-
-
 HOUR_MS = 3_600_000
 DAY_MS = 24 * HOUR_MS
 LONG_AGO_MS = 1_000_000
