@@ -348,12 +348,12 @@ class Log:
             for read in reads[len(results) :]:
                 may_load = bucket_bytes < max_bytes  # no more is loaded from the bucket than the results can have
                 reading = PartitionRead(self.partitions, read, min(read.max_bytes, bytes_left), may_load=may_load)
-                if reading.in_bucket:
-                    bucket_bytes += read.max_bytes
                 expected_bytes += max(read.max_bytes, reading.partition.batch_bytes)
                 if readings and 0 < bytes_left < expected_bytes:
                     break
                 readings.append(reading)
+                if reading.in_bucket:
+                    bucket_bytes += read.max_bytes
             for result in await self._read(readings, allow_cached, after_wait):
                 if isinstance(result, ReadResult):
                     if bytes_left < max_bytes:  # an earlier partition has returned records, so the limit is strict

@@ -727,6 +727,17 @@ async def test_a_fetch_loads_only_what_fits_and_its_wait_ends_when_the_records_a
 
 
 @pytest.mark.virtual_time
+async def test_a_partition_behind_an_idle_one_is_loaded_if_it_may_fill_the_whole_fetch(
+    simulated: SimulatedMaster, topic: Topic
+) -> None:
+    log = SlowBucket(simulated, topic, waits=100).log
+    await log.bounds([(topic, partition) for partition in range(3)])
+    reads = [Read(topic, 0, 10, 9_000), Read(topic, 1, 0, 9_000), Read(topic, 2, 0, 9_000)]
+    results: list[Any] = await log.read(reads, max_bytes=9_000, allow_arriving=True)
+    assert [result.arriving is not None for result in results] == [False, True, False]
+
+
+@pytest.mark.virtual_time
 @pytest.mark.parametrize(("is_in_bucket", "expected"), [(True, [10]), (False, [12])])
 async def test_records_that_move_to_the_bucket_amid_a_read_are_not_skipped(
     simulated: SimulatedMaster, topic: Topic, is_in_bucket: bool, expected: list[int]
