@@ -57,3 +57,22 @@ async def test_a_read_has_a_limited_size(table: VirtualTable) -> None:
     async with table.build_service().app:
         await asyncio.sleep(0.7)
     assert table.begun == ["ann:1", "bob:1"]
+
+
+async def test_new_rows_behind_many_blocked_ones_share_their_reads(
+    table: VirtualTable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("redbroker.app.outbox.reader.PASSED_PER_S", ROWS_MAX)  # one read of this table a second
+    table.commit("ann:1")
+    table.run("UPDATE redbroker_outbox SET retry_ms = 9e15")
+    table.copy_last_row(ROWS_MAX + 100, has_new_keys=False)
+    async with table.build_service(poll="50ms").app:
+        await asyncio.sleep(2.3)
+        stored_counts = set()
+        for number in range(20):
+            table.commit(f"new{number}:1")
+            await asyncio.sleep(0.1)
+            stored_counts.add(len(table.stored))
+        await asyncio.sleep(1.5)
+    assert len(table.stored) == 20
+    assert len(stored_counts) <= 4

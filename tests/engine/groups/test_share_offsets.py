@@ -98,6 +98,20 @@ async def test_a_group_without_members_continues_elsewhere(engine: Engine, topic
     assert (await engine.shares.of(topic, 0, GROUP).describe()).next_offset == -1
 
 
+@pytest.mark.parametrize("has_left", [True, False])
+async def test_only_a_deleted_group_forgets_what_it_has_finished(engine: Engine, topic: Topic, has_left: bool) -> None:
+    await join(engine)
+    member = Member(engine, topic)
+    assert len(await member.read(7)) == 7
+    await member.say("accept", 0, 6)
+    if has_left:
+        await join(engine, epoch=-1)
+    [error] = await engine.groups.delete([GROUP])
+    assert (error is None) == has_left
+    await join(engine)
+    assert len(await Member(engine, topic).next()) == (10 if has_left else 3)
+
+
 async def test_other_groups_are_not_changed(engine: Engine, topic: Topic) -> None:
     await engine.offsets.commit(GROUP, [Commit("jobs", 0, 1)])
     for change in (

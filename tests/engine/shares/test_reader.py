@@ -578,3 +578,13 @@ async def test_records_that_were_read_before_a_failover_are_not_delivered(engine
     await truncate_log(engine.storage, name)
     await put(engine, topic, 2)
     assert await ann.next() == [2]
+
+
+async def test_a_member_can_wait_for_a_partition_that_it_has_not_read_yet(engine: Engine) -> None:
+    topic = await engine.topics.create("mails", 2)
+    member = Member(engine, topic)
+    assert await member.read() == []
+    await put(engine, topic, 7)
+    member.partitions.append((topic, 1))
+    assert await member.reader.wait(member.partitions, 15)
+    assert await member.next() == [7]
