@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from redbroker.engine import Engine
 from tests.app.outbox.virtual_table import VirtualTable
 
 pytestmark = pytest.mark.virtual_time
@@ -47,6 +46,8 @@ async def test_a_relay_without_redis_lets_its_lock_expire(table: VirtualTable, m
     service = table.build_service()
     async with service.app:
         await asyncio.sleep(0.5)
-        monkeypatch.setattr(Engine, "is_reachable", lambda _: asyncio.sleep(0, result=False))
+        monkeypatch.setattr(
+            type(service.app.connection.engine), "is_reachable", lambda _: asyncio.sleep(0, result=False)
+        )
         await asyncio.sleep(4)
         assert (service["state"], table.run(HOLDER)) == ("standby", [])

@@ -31,7 +31,7 @@ from redbroker.machines.reconciliation import LEAVE, LEAVE_STATIC
 from tests.support.errors import raises_code
 from tests.support.reading import FIRST, append, orders, reader, values
 from tests.support.servers import Server
-from tests.support.virtual_redis import block_loop
+from tests.support.virtual_redis import VirtualRedis, block_loop
 from tests.support.waiting import stalls, until
 from tests.support.warm_python import WARM
 
@@ -453,12 +453,14 @@ class Coordinator:
 
 
 @pytest.fixture
-async def coordinator(connection: Connection, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Coordinator]:
-    coordinator = Coordinator(connection, await orders(connection, partitions=3))
-    monkeypatch.setattr(connection.engine.groups, "consumer_heartbeat", coordinator.receive)
-    await connection.engine.groups.wait_for_change("billing", 0, 0.01)  # the first wait subscribes, and ends early
-    yield coordinator
-    await cancel_and_wait(coordinator.task)
+async def coordinator(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Coordinator]:
+    """It replaces a part of the engine, so its connection is a direct one also with `--through`."""
+    async with Connection(VirtualRedis(monkeypatch).url) as connection:
+        coordinator = Coordinator(connection, await orders(connection, partitions=3))
+        monkeypatch.setattr(connection.engine.groups, "consumer_heartbeat", coordinator.receive)
+        await connection.engine.groups.wait_for_change("billing", 0, 0.01)  # the first wait subscribes, and ends early
+        yield coordinator
+        await cancel_and_wait(coordinator.task)
 
 
 @pytest.mark.virtual_time
