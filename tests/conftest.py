@@ -130,8 +130,11 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     """Reject markers that would weaken `make test` or CI."""
     if item.get_closest_marker("slow") and item.nodeid.startswith(GUARANTEES):
         raise pytest.UsageError(f"{item.nodeid} tests a guarantee, so it always runs; fix: remove its marker slow")
-    if item.get_closest_marker("flaky") and not item.get_closest_marker("long"):
-        raise pytest.UsageError(f"{item.nodeid}: CI has no second try; fix: also mark it long")
+    if flaky := item.get_closest_marker("flaky"):
+        if not item.get_closest_marker("long"):
+            raise pytest.UsageError(f"{item.nodeid}: CI has no second try; fix: also mark it long")
+        if flaky.kwargs.get("reruns") != 1 or not flaky.kwargs.get("reason"):
+            raise pytest.UsageError(f'{item.nodeid} has a wrong marker; fix: write flaky(reruns=1, reason="why")')
 
 
 def pytest_collectstart(collector: pytest.Collector) -> None:

@@ -17,7 +17,7 @@ SEED_ARGUMENTS = ("seed", "seeds")
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--sample", type=int, help="of each test, run a few cases that have each value; N chooses them")
-    parser.addoption("--seed", type=int, help="let the long cases and Hypothesis draw from this seed")
+    parser.addoption("--seed", type=int, help="let the long cases, jitter and Hypothesis draw from this seed")
 
 
 @pytest.hookimpl(tryfirst=True)  # before Hypothesis reads its option

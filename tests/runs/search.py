@@ -74,6 +74,7 @@ def list_parts(long_files: list[str], seed: int) -> dict[str, str]:
     setups = FAULT_SETUPS | {name: f"--lossy {name}" for name in LOSSY_SETUPS}
     for index, (name, options) in enumerate(setups.items()):
         parts[f"faults/{name}"] = f'make faults MINUTES={RUN_MINUTES} SEED={seed + index} ARGS="{options}"'
+    parts["jitter"] = f"make test ARGS=\"-m 'virtual_time and not long' --seed {seed}\""
     parts["simulate"] = f"make simulate MINUTES={RUN_MINUTES} SEED={seed}"
     return parts
 

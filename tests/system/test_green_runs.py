@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.programs import ROOT
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.slow]
 
 
 TOOLS = """
@@ -41,11 +41,12 @@ TRIES = """
 import collections, pytest
 tries = collections.Counter()
 
-@pytest.mark.flaky(reruns=1)
+@pytest.mark.long
+@pytest.mark.flaky(reruns=1, reason="it measures a pause")
 @pytest.mark.parametrize("failures", [0, 1, 2])
 def test_marked(failures):
     tries[failures] += 1
-    assert tries[failures] > failures
+    assert tries[failures] > failures, f"too late with {failures}"
 """
 
 
@@ -83,12 +84,43 @@ def test_if_tools_are_required_a_missing_one_is_a_failure(
     result.stdout.fnmatch_lines(["*a tool is missing*fix: install npm", "the registry does not answer"])
 
 
-def test_a_parallel_run_names_each_second_try(pytester: pytest.Pytester, pytestconfig: pytest.Config) -> None:
+def run_as_configured(pytester: pytest.Pytester, *words: str) -> pytest.RunResult:
+    """Run pytest with the options and the conftest.py of this repository."""
+    pytester.makepyprojecttoml((ROOT / "pyproject.toml").read_text())
+    plugins = ("-pxdist", "-prerunfailures", "-ptimeout", "-panyio", "-ptests.conftest")
+    return pytester.runpytest_subprocess(*plugins, "-m", "", *words, ".")
+
+
+def test_a_run_names_each_second_try_and_its_error(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(test_tries=TRIES)
-    [summary_option] = [option for option in pytestconfig.getini("addopts") if option.startswith("-r")]
-    result = run(pytester, "-n1", summary_option)
-    assert sorted(line.partition(" - ")[0] for line in result.outlines if line.startswith(("RERUN", "FAILED"))) == [
-        "FAILED test_tries.py::test_marked[2]",
+    result = run_as_configured(pytester, "-n1")
+    assert {line.partition(" - ")[0] for line in result.outlines if line.startswith(("RERUN", "FAILED"))} == {
         "RERUN test_tries.py::test_marked[1]",
         "RERUN test_tries.py::test_marked[2]",
-    ]
+        "FAILED test_tries.py::test_marked[2]",
+    }
+    result.stdout.fnmatch_lines(["*AssertionError: too late with 1"])
+
+
+def test_a_process_that_dies_fails_the_run_once(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile("import os\ndef test_dies(): os._exit(0)")
+    result = run_as_configured(pytester, "-n1")
+    assert result.ret == pytest.ExitCode.TESTS_FAILED
+    result.assert_outcomes(failed=1)
+
+
+@pytest.mark.parametrize(
+    ("markers", "fix"),
+    [
+        ("mark.slow", "remove its marker slow"),
+        ("mark.flaky(reruns=1, reason='a pause')", "also mark it long"),
+        ("mark.long, mark.flaky(reruns=1)", "write flaky"),
+        ("mark.long, mark.flaky(reruns=9, reason='a pause')", "write flaky"),
+    ],
+)
+def test_a_marker_that_weakens_a_run_is_rejected(pytester: pytest.Pytester, markers: str, fix: str) -> None:
+    source = f"from pytest import mark\npytestmark = [{markers}]\ndef test_marked(): ..."
+    pytester.makepyfile(**{"tests/engine/log/test_marked": source})
+    result = run_as_configured(pytester, "-n1")
+    assert result.ret != 0
+    assert f"fix: {fix}" in result.stdout.str() + result.stderr.str()

@@ -18,8 +18,6 @@ from tests.support.queue_calls import Partition, Team
 from tests.support.signs import still_waits
 from tests.support.worker import DirectWorker, a_batch, only
 
-pytestmark = pytest.mark.slow
-
 
 @pytest.fixture
 async def shop(worker: DirectWorker) -> Team:
