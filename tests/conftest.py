@@ -10,11 +10,13 @@ from __future__ import annotations
 import gc
 import logging
 import random
+import re
 import signal
 import socket
 import sys
 from collections.abc import Iterator
 from gc import freeze
+from pathlib import Path
 from typing import Any
 
 import hypothesis
@@ -42,6 +44,8 @@ APART = ("tests/simulation/", "tests/system/test_stream_results.py", "tests/kafk
 """Each of their tests runs a long program, so they run side by side."""
 FIRST = ("tests/simulation/test_runs.py", "tests/app/outbox/", *TOGETHER)  # each keeps one process busy for minutes
 SHORT = ("tests/broker/api/", "tests/machines/", "tests/security/", "tests/wire/")
+QUICK_TESTS = "not slow and not long and not matrix"  # as in the Makefile
+SLOW_FILE = re.compile(r"^pytestmark = \[?pytest\.mark\.(slow|long|matrix)\b", re.MULTILINE)
 
 hypothesis.settings.register_profile("steady", deadline=None)  # a busy machine makes no test fail
 hypothesis.settings.register_profile("long", deadline=None, max_examples=1_500)  # --hypothesis-profile=long
@@ -124,6 +128,13 @@ def pytest_collection_modifyitems(session: pytest.Session, items: list[pytest.It
     """Keep all cores busy: mix the folders, because some mostly wait and others compute, and end with short tests."""
     if is_xdist_worker(session):
         items.sort(key=lambda item: (not item.nodeid.startswith(FIRST), item.nodeid.startswith(SHORT), item.path.name))
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Save each process of `make test` the time to import and collect the files without a quick test."""
+    if config.option.markexpr != QUICK_TESTS or not collection_path.match("test_*.py"):
+        return None
+    return True if SLOW_FILE.search(collection_path.read_text()) else None
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

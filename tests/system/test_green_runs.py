@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.programs import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.slow]
+pytestmark = pytest.mark.slow
 
 
 TOOLS = """

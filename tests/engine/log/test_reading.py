@@ -565,7 +565,7 @@ async def test_only_as_many_batches_of_a_later_partition_are_returned_as_fit(
     log.keep_recent(1 << 20)
     batch = a_batch(size=20_000)
     for partition, batches in enumerate([[a_batch(size=60_000), *[a_batch()] * 3], [batch] * 4]):
-        await log.append([Append.of(topic, partition, each) for each in batches], acks=1, timeout_ms=1_000)
+        await log.append([Append.of(topic, partition, batch) for batch in batches], acks=1, timeout_ms=1_000)
         await get(log, topic, 0, partition=partition)
     reads = [Read(topic, 0, 0, 1, recent=recent), Read(topic, 1, 0, 85_000, recent=recent)]
     results: list[Any] = await log.read(reads, max_bytes=110_000)
