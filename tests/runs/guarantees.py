@@ -2,6 +2,8 @@
 
 GUARANTEES = (
     # the log
+    "tests/broker/api/test_fetch.py",
+    "tests/broker/api/test_produce.py",
     "tests/engine/log/",
     "tests/engine/janitor/test_compaction.py",
     "tests/engine/janitor/test_compaction_model.py",
@@ -12,6 +14,10 @@ GUARANTEES = (
     "tests/system/test_lost_keys.py",
     "tests/system/test_unconfirmed_records.py",
     # groups and commits
+    "tests/broker/api/test_consumer_group_heartbeat.py",
+    "tests/broker/api/test_join_group.py",
+    "tests/broker/api/test_offset_commit.py",
+    "tests/broker/api/test_offset_fetch.py",
     "tests/engine/groups/",
     "tests/machines/test_classic_group.py",
     "tests/machines/test_classic_members.py",
@@ -25,6 +31,9 @@ GUARANTEES = (
     "tests/system/test_handlers_after_lost_commits.py",
     "tests/system/test_handlers_after_truncation.py",
     # transactions
+    "tests/broker/api/test_end_txn.py",
+    "tests/broker/api/test_init_producer_id.py",
+    "tests/broker/api/test_txn_offset_commit.py",
     "tests/engine/transactions/",
     "tests/machines/test_transaction.py",
     "tests/machines/test_transaction_model.py",
@@ -32,6 +41,8 @@ GUARANTEES = (
     "tests/app/sending/test_result_buffer.py",
     "tests/system/test_transactions_after_snapshots.py",
     # locks
+    "tests/broker/api/test_lock_jobs.py",
+    "tests/broker/api/test_share_fetch.py",
     "tests/engine/shares/",
     "tests/app/jobs/test_locked_partition.py",
     "tests/app/jobs/test_locks.py",

@@ -586,3 +586,10 @@ async def test_an_offset_stays_if_a_member_subscribes_during_its_deletion(
     assert error is not None
     assert error.code is ErrorCode.GROUP_SUBSCRIBED_TO_TOPIC
     assert await load_offsets(engine) == {"orders": 1}
+
+
+async def test_a_commit_without_a_member_ignores_its_instance_id(engine: Engine) -> None:
+    errors = await engine.offsets.commit("g", [Commit("orders", 0, 100)], instance_id="host-1")
+    assert errors == [None]
+    commits = await engine.offsets.fetch("g", [ORDERS])
+    assert commits[ORDERS].offset == 100
