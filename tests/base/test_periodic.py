@@ -1,0 +1,74 @@
+"""An error ends one round of periodic work, and never the task."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+import pytest
+
+from redbroker.base.background import cancel_and_wait
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.periodic import repeat, repeat_after
+from redbroker.base.ticks import TICK_S
+
+pytestmark = pytest.mark.virtual_time
+
+
+class Rounds:
+    """Work that notes when it runs, and then raises `error`."""
+
+    def __init__(self, error: Exception | None = None) -> None:
+        self.times_s: list[float] = []
+        self._error = error
+        self._now_s = asyncio.get_running_loop().time
+        self._began_s = self._now_s()
+
+    async def __call__(self) -> None:
+        self.times_s.append(self._now_s() - self._began_s)
+        if self._error:
+            raise self._error
+
+
+async def run_for(seconds: float, loop) -> None:
+    task = asyncio.create_task(loop)
+    await asyncio.sleep(seconds)
+    assert not task.done()
+    await cancel_and_wait(task)
+    assert task.cancelled()
+
+
+@pytest.mark.parametrize(("first_s", "expected_s"), [(None, [10, 20]), (0, [0, 10, 20]), (3, [3, 13, 23])])
+async def test_rounds_come_at_their_interval(first_s: float | None, expected_s: list[float]) -> None:
+    rounds = Rounds()
+    await run_for(25, repeat("The work", rounds, 10, first_s=first_s))
+    assert rounds.times_s == pytest.approx(expected_s, abs=TICK_S)
+
+
+async def test_a_wake_up_causes_one_round() -> None:
+    rounds = Rounds()
+    wake_up = asyncio.Event()
+    asyncio.get_running_loop().call_later(2, wake_up.set)
+    await run_for(15, repeat("The work", rounds, lambda: 10, wake_up=wake_up))
+    assert rounds.times_s == pytest.approx([2, 12], abs=TICK_S)
+
+
+async def test_an_outage_neither_delays_the_rounds_nor_warns(caplog: pytest.LogCaptureFixture) -> None:
+    rounds = Rounds(KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Redis is away."))
+    await run_for(25, repeat("The work", rounds, 10))
+    assert rounds.times_s == pytest.approx([10, 20], abs=TICK_S)
+    assert not [record for record in caplog.records if record.levelno > logging.DEBUG]
+
+
+async def test_a_fault_is_logged_once_a_minute_and_the_rounds_go_on(caplog: pytest.LogCaptureFixture) -> None:
+    rounds = Rounds(ZeroDivisionError())
+    await run_for(100, repeat("The work", rounds, 10))
+    assert len(rounds.times_s) == 9
+    assert caplog.messages == ["The work has failed unexpectedly, and will be repeated."] * 2
+    assert "ZeroDivisionError" in caplog.text
+
+
+async def test_a_wait_that_always_fails_leaves_time_for_other_tasks() -> None:
+    waits = Rounds(KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Redis is away."))
+    await run_for(4.5, repeat_after("The work", lambda: None, waits))
+    assert len(waits.times_s) == 5
