@@ -28,9 +28,9 @@ from redbroker.app.config import AppConfig
 from redbroker.app.declarations.stream_sources import StreamSources
 from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.earlier_attributes import EarlierAttributes
-from redbroker.app.jobs.failure_callbacks import check_on_failure
 from redbroker.app.jobs.job import OnFailure
 from redbroker.app.jobs.limits.parsing import parse_limit
+from redbroker.app.jobs.on_failure import check_on_failure
 from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob

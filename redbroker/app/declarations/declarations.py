@@ -11,7 +11,6 @@ from redbroker.app.values.encoding import as_bytes, cached_serializer, encode_pa
 from redbroker.base.client_names import UNNAMED
 from redbroker.client.errors import UndeclaredTypeError
 from redbroker.settings.config import SettingsError
-from redbroker.streams.state.values.own_types import Types
 
 if TYPE_CHECKING:
     from redbroker.app.calls.outages import DatabaseProbe
@@ -50,7 +49,6 @@ class Declarations:
         self.databases: list[Any] = []  # the `Database` of each inbox and of the outbox
         self.create_database_probe: Callable[[], DatabaseProbe | None] = lambda: None  # for all of `databases`
         self.hooks = Hooks()
-        self._types = Types(cached_serializer)
         self._topology: Topology | None = None
         self.sender = Sender(app, config, calls, topics=self.topics, queues=self.queues, to_bytes=self.to_bytes)
 
@@ -59,8 +57,12 @@ class Declarations:
         """The graph of the streams. Its first use imports their modules, so ask `has_streams` first."""
         if self._topology is None:
             from redbroker.streams.declare.topology import Topology
+            from redbroker.streams.state.values.own_types import Types
 
-            self._topology = Topology(types=self._types)
+            types = Types(cached_serializer)
+            for topic in self.topics.values():
+                types.declare(*topic.types)
+            self._topology = Topology(types=types)
         return self._topology
 
     @property
@@ -77,7 +79,8 @@ class Declarations:
             raise ValueError(f"Topic {name!r} is declared twice. Fix: declare it once, and use {lookup}.")
         self.sender.schemas.add(name, topic.schemas)
         self.topics[name] = topic
-        self._types.declare(*topic.types)
+        if self._topology is not None:
+            self._topology.types.declare(*topic.types)
 
     def add_subscription(self, subscription: Subscription) -> None:
         """Add a subscription. Raises RuntimeError if the app runs, or ValueError if its group has one for the topic."""
@@ -157,7 +160,7 @@ class Declarations:
         If the topic declares no type for its values, they are written as plain JSON that other apps can read.
         """
         typed_topic = self.topics.get(topic)
-        result_serde = self._types.output
+        result_serde = self.topology.types.output
         if typed_topic is None:
             return undeclared_serdes(result_serde)
         key_serde, value_serde = typed_topic.serdes

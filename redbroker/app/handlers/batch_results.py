@@ -10,7 +10,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.app.handlers.batch_context import CURRENT_BLOCK, BatchRecord
-from redbroker.app.sending.result_buffer import DelayedJob, Encoder, ResultBuffer, Results, Source, StoreStatus
+from redbroker.app.sending.delayed_job import DelayedJob
+from redbroker.app.sending.result_buffer import Encoder, ResultBuffer, Results, Source, StoreStatus
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.rejected_records import RejectedRecords

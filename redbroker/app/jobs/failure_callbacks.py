@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import inspect
 import logging
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
@@ -19,52 +18,24 @@ from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.permit import START_PERMIT
 from redbroker.app.calls.threads import HELD_BY_THREADS
 from redbroker.app.jobs.job import Job, OnFailure
+from redbroker.app.jobs.on_failure import EXTRA_DELIVERIES, ByPosition
+from redbroker.app.jobs.sets.job_set import find_set_of_job
 from redbroker.app.retries import USUAL_ATTEMPTS_MAX
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error, format_error_location
-from redbroker.base.late_module import LateModule
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
 
     from redbroker.app.calls.chain import Chain
     from redbroker.app.jobs.locked_partition import LockedJob
-    from redbroker.app.jobs.sets import job_set
     from redbroker.app.jobs.sets.keeper import SetKeeper
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
-else:
-    job_set = LateModule("redbroker.app.jobs.sets.job_set")
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.job_processor"))
 
 TIMEOUT_S = 60.0
-EXTRA_DELIVERIES = 3
-"""After its last attempt, a job is delivered at most so many times more, only for its `on_failure`."""
-
-
-class ByPosition:
-    """The `Arguments` with which a `Handler` calls `on_failure(job, arguments, error)`."""
-
-    needs_job = True
-
-    def bind(self, arguments: Any, job: Any) -> tuple[list[Any], dict[str, Any]]:
-        return [job, *arguments], {}
-
-
-def check_on_failure(on_failure: OnFailure | None) -> None:
-    """Raise TypeError unless `on_failure` is None, or can be called with a job, its arguments and an error."""
-    if on_failure is None:
-        return
-    try:
-        with contextlib.suppress(ValueError):  # some built-in functions have no signature
-            inspect.signature(on_failure, follow_wrapped=False).bind("job", "arguments", "error")
-    except TypeError:
-        raise TypeError(
-            f"on_failure = {on_failure!r:.100} is wrong. Fix: pass a function with three parameters, such as"
-            " `def mark_failed(job, arguments, error)`."
-        ) from None
-    Handler(on_failure, kind=Job, signature=ByPosition())  # raises for a generator
 
 
 class FailureCallbacks:
@@ -119,7 +90,7 @@ class FailureCallbacks:
         """Call the `on_failure` of a job that has one. If that raises or takes too long, only log it."""
         function = self._find_function(record)
         job = Job(record, attempt, function or "", is_last_attempt=True)
-        job.set = job_set.find_set_of_job(self._sender, record)
+        job.set = find_set_of_job(self._sender, record)
         arguments = None
         with contextlib.suppress(Exception):  # that may be why the job has failed
             arguments = self._decode(record)

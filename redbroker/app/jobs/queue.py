@@ -49,8 +49,8 @@ from redbroker.app.jobs.signature import UnknownCall
 from redbroker.app.jobs.stores import has_only_kafka_apis, uses_workers
 from redbroker.app.jobs.waiting_jobs import WaitingJobs
 from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
+from redbroker.app.sending.delayed_job import DelayedJob
 from redbroker.app.sending.handler_call import CURRENT_CALL, runs_in_app_loop
-from redbroker.app.sending.result_buffer import DelayedJob
 from redbroker.base.command_lines import format_command
 from redbroker.base.durations import Duration, parse_time_limit_s, to_seconds
 from redbroker.base.earlier_names import get_earlier_logger_name

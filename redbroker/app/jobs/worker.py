@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.handler import Handler
-from redbroker.app.jobs.failure_callbacks import EXTRA_DELIVERIES, check_on_failure
 from redbroker.app.jobs.job import Job, OnFailure
+from redbroker.app.jobs.on_failure import EXTRA_DELIVERIES, check_on_failure
 from redbroker.app.retries import USUAL_ATTEMPTS_MAX, Retry, check_job_retry
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers

@@ -27,23 +27,21 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from redbroker.app.retries import History, read_rerun_id
+from redbroker.app.sending.delayed_job import DelayedJob
 from redbroker.base.background import cancel_and_wait
-from redbroker.base.errors import RECORD_ERRORS, ErrorCode, KafkaError
-from redbroker.base.late_module import LateModule
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.errors import DeliveryError
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata, Sent
 from redbroker.engine.shares.delayed import ID_CHARACTERS
+from redbroker.machines import skipped_events
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.consumer import Consumer
     from redbroker.client.consumer.transactions import MemberTransactions
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.engine.interface import ClientEngine
-    from redbroker.machines import skipped_events
-else:
-    skipped_events = LateModule("redbroker.machines.skipped_events")
 
 
 UNKNOWN = -1
@@ -70,26 +68,6 @@ class Encoder(Protocol):
 
 StoreStatus = Callable[[], Awaitable[None]]
 """Stores the first status of a job whose record is in the transaction. If that fails, it only logs a warning."""
-
-
-class DelayedJob(NamedTuple):
-    """A job that waits in Redis for its time, outside of the log.
-
-    `store` writes the job to Redis, and is safe to call more than once.
-    """
-
-    record: EncodedRecord
-    store: Callable[[], Awaitable[Any]]
-
-    async def try_to_store(self) -> DeliveryError | None:
-        """Store the job, and return None. If it is rejected, return that error. Other errors are raised."""
-        try:
-            await self.store()
-        except DeliveryError as error:
-            if error.code not in RECORD_ERRORS:
-                raise
-            return error
-        return None
 
 
 class Source(NamedTuple):

@@ -15,7 +15,8 @@ from redbroker.app.calls.context import Context
 from redbroker.app.handlers.batch_context import BatchContext
 from redbroker.app.jobs.job_results import JobError
 from redbroker.app.retries import Retry
-from redbroker.app.sending.result_buffer import JOBS_AT_ONCE, DelayedJob
+from redbroker.app.sending.delayed_job import DelayedJob
+from redbroker.app.sending.result_buffer import JOBS_AT_ONCE
 from redbroker.base.errors import KafkaError
 from redbroker.client.connection import Connection
 from redbroker.client.producer.transactions import EncodedRecord
