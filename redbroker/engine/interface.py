@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from redbroker.machines.assigned_group import HeartbeatResponse
     from redbroker.machines.consumer_group import ConsumerHeartbeat
     from redbroker.machines.presence import Sighting
-    from redbroker.machines.transaction import ProducerEpoch
+    from redbroker.machines.producer_epoch import ProducerEpoch
     from redbroker.settings.config import Settings
     from redbroker.settings.kafka_configs.values import ConfigValue
 

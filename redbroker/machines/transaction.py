@@ -27,6 +27,7 @@ from typing import Any, Final, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
 from redbroker.base.later_fields import extract_unknown_fields
+from redbroker.machines.producer_epoch import ProducerEpoch
 
 EMPTY = "Empty"
 ONGOING = "Ongoing"
@@ -45,22 +46,6 @@ GROUPS_MAX = 1_000
 """Most groups in one transaction."""
 COMMITTED_MAX = 16
 """How many committed transactions are remembered, in case Redis loses a marker."""
-TRANSACTION_OVER_ERRORS = frozenset(
-    {
-        ErrorCode.INVALID_PRODUCER_EPOCH,
-        ErrorCode.INVALID_PRODUCER_ID_MAPPING,
-        ErrorCode.INVALID_TXN_STATE,
-        ErrorCode.PRODUCER_FENCED,
-    }
-)
-"""The errors that mean that a transaction is over: it was open for too long, or another producer has its id."""
-
-
-class ProducerEpoch(NamedTuple):
-    """A producer id and its epoch."""
-
-    id: int
-    epoch: int
 
 
 class Transaction(NamedTuple):

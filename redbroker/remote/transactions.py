@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.machines.transaction import TRANSACTION_OVER_ERRORS, ProducerEpoch
+from redbroker.machines.producer_epoch import TRANSACTION_OVER_ERRORS, ProducerEpoch
 from redbroker.remote.appends import with_engine_code
 from redbroker.remote.brokers import INT32_MAX, TRANSACTION_KEY_TYPE
 from redbroker.remote.remedies import BRIEF_WAIT_S, repeat

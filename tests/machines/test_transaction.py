@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.machines.producer_epoch import ProducerEpoch
 from redbroker.machines.transaction import (
     COMMITTED_MAX,
     COMPLETE_ABORT,
@@ -33,7 +34,6 @@ from redbroker.machines.transaction import (
     Event,
     Finish,
     InitProducer,
-    ProducerEpoch,
     Transaction,
     abort_lost,
     is_lost,

@@ -19,6 +19,7 @@ import pytest
 
 from redbroker.base.errors import KafkaError
 from redbroker.machines import transaction as machine
+from redbroker.machines.producer_epoch import ProducerEpoch
 from redbroker.machines.transaction import (
     EPOCH_MAX,
     ONGOING,
@@ -29,7 +30,6 @@ from redbroker.machines.transaction import (
     Complete,
     End,
     InitProducer,
-    ProducerEpoch,
     Transaction,
 )
 from tests.support.repetitions import in_long

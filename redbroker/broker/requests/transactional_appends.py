@@ -10,7 +10,7 @@ from redbroker.broker.request_context import RequestContext
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 from redbroker.engine.log.log import Append, Appended
 from redbroker.engine.transactions.writes import OUTDATED
-from redbroker.machines.transaction import ProducerEpoch
+from redbroker.machines.producer_epoch import ProducerEpoch
 from redbroker.security.permissions import Permission
 
 ADDS_SINCE = 12

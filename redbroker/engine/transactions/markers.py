@@ -23,7 +23,8 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.storage import Storage
-    from redbroker.machines.transaction import ProducerEpoch, Transaction
+    from redbroker.machines.producer_epoch import ProducerEpoch
+    from redbroker.machines.transaction import Transaction
     from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)

@@ -40,6 +40,7 @@ from redbroker.engine.keys import MetaKeys, TransactionKeys
 from redbroker.engine.metadata.creators import Creators
 from redbroker.engine.metadata.list_copy import ListCopy
 from redbroker.engine.scripts import script
+from redbroker.machines.producer_epoch import ProducerEpoch
 from redbroker.machines.transaction import (
     ONGOING,
     UNFINISHED,
@@ -50,7 +51,6 @@ from redbroker.machines.transaction import (
     Event,
     Finish,
     InitProducer,
-    ProducerEpoch,
     Transaction,
     abort_lost,
     is_lost,
