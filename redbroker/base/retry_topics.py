@@ -111,6 +111,26 @@ def find_retry_topics(topics: Iterable[str], readers: Iterable[Reader]) -> dict[
     return {topic: readers_by_stem[stem] for topic, stem in stems_by_topic.items() if stem in readers_by_stem}
 
 
+def recognise_retry_topics(topics: Collection[str], groups: Iterable[str]) -> set[str]:
+    """Return those of `topics` whose names show that they hold the retries of one of `groups` in another of `topics`.
+
+    Unlike `find_retry_topics`, it need not know what the groups read, but it misses rare names, such as shortened ones.
+    """
+    groups_by_part: dict[str, list[str]] = {}
+    for group in groups:
+        groups_by_part.setdefault(_simplify_group(group), []).append(group)
+    topics_by_stem: dict[str, list[str]] = {}
+    for topic in topics:
+        if match := RETRY_TOPIC.fullmatch(topic):
+            topics_by_stem.setdefault(match["stem"], []).append(topic)
+    retry_topics: set[str] = set()
+    for stem, stem_topics in topics_by_stem.items():
+        named_groups = [group for part in stem.split(".") for group in groups_by_part.get(part, ())]
+        if any(read_retry_source(stem, group) in topics for group in named_groups):
+            retry_topics.update(stem_topics)
+    return retry_topics
+
+
 def read_retry_source(stem: str, group: str) -> str | None:
     """Return the topic whose records a group retries in `STEM.retry-N`, from that name alone. It may be deleted.
 
@@ -133,8 +153,12 @@ def _make_topic_first_stem(topic: str, group: str) -> str:
     """Return `topic.group`. If that is too long or ambiguous, shorten both and add a hash, so that it stays unique."""
     if SIMPLE_GROUP.fullmatch(group) and len(topic) + len(group) <= SIMPLE_LENGTH_MAX:
         return f"{topic}.{group}"
-    readable_group = re.sub(r"[^A-Za-z0-9]+", "-", group)[:60].strip("-") or "group"
-    return f"{topic[:STEM_TOPIC_LENGTH]}.{readable_group}.{_hash_names(topic, group)}"
+    return f"{topic[:STEM_TOPIC_LENGTH]}.{_simplify_group(group)}.{_hash_names(topic, group)}"
+
+
+def _simplify_group(group: str) -> str:
+    """Return the beginning of a group's name, with only letters, digits and hyphens."""
+    return re.sub(r"[^A-Za-z0-9]+", "-", group)[:60].strip("-") or "group"
 
 
 def _make_group_first_stem(topic: str, group: str) -> str:

@@ -3,6 +3,8 @@
 A dead-letter topic can have any name, and several groups can share one. So the records decide: the newest one shows
 what a topic is, and the headers of each open one name its group. A process remembers what it has read, because pages
 ask every few seconds. Jobs can be large, so the topics of a queue are known by their names, and are not read.
+Retry topics are not read either. Nothing stores which topics a group has used as `dlq` in the past, so even the report
+about one group looks at all other topics.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from weakref import WeakKeyDictionary
 
 from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
-from redbroker.base.retry_topics import USUAL_DEAD_LETTER_TOPIC
+from redbroker.base.retry_topics import USUAL_DEAD_LETTER_TOPIC, recognise_retry_topics
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.renames import find_new_name
 from redbroker.engine.log.dead_letter_marks import load_partition_marks
@@ -89,10 +91,12 @@ _memories = WeakKeyDictionary["Engine", _Memory]()
 async def load_open_dead_letters(engine: Engine, request: ReportRequest) -> list[DeadLetterRow]:
     """Return the open dead letters in the topics that the reader may read, by topic and group. Raises KafkaError."""
     await engine.topics.reload()
+    groups = await engine.groups.list()
+    retry_topics = recognise_retry_topics(engine.topics.all(), [group.name for group in groups])
     memory = _memories.setdefault(engine, _Memory())
     rows: list[DeadLetterRow] = []
     async with memory.lock:
-        all_topics = set(engine.topics.all().values())
+        all_topics = {topic for topic in engine.topics.all().values() if topic.name not in retry_topics}
         now_s = time.monotonic()
         memory.scans = {topic: scans for topic, scans in memory.scans.items() if topic in all_topics}
         memory.ordinary_until_s = {topic: end_s for topic, end_s in memory.ordinary_until_s.items() if end_s > now_s}

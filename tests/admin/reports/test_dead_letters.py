@@ -12,6 +12,7 @@ from redbroker import Connection, Producer, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import ReportRequest, dead_letters
 from redbroker.admin.reports.dead_letters import load_open_dead_letters
+from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.log.dead_letter_marks import store_marks
 from redbroker.operations.dead_letters.letters import count_by_state
 from tests.support.servers import Server
@@ -94,6 +95,30 @@ async def test_the_counts_follow_new_closed_and_deleted_dead_letters(connection:
     assert await count(connection) == {}
     await bury(connection, "parked", "d")
     assert await count(connection) == {("parked", "d"): 1}
+
+
+@pytest.mark.parametrize("topic", ["orders.retry-1", "orders.manual.retry-1", "failed.billing.retry-1"])
+async def test_a_topic_that_only_looks_like_a_retry_topic_is_read(connection: Connection, topic: str) -> None:
+    await connection.engine.topics.create("orders", 1)
+    await connection.engine.offsets.commit("billing", [Commit("orders", 0, 0)])
+    await bury(connection, topic, "billing")
+    assert await count(connection) == {(topic, "billing"): 1}
+
+
+async def test_a_group_keeps_its_dead_letters_in_a_topic_that_only_others_use_now(connection: Connection) -> None:
+    await bury(connection, "parked", "billing", "shipping")
+    app = RedBroker(connection)
+    orders = app.topic("orders", value=int)
+
+    @orders.subscribe(group="billing", dlq="billing.dlq")
+    async def bill(number: int) -> None: ...
+
+    @orders.subscribe(group="shipping", dlq="parked")
+    async def ship(number: int) -> None: ...
+
+    async with app:
+        rows = await dead_letters.load_group_dead_letters(connection.engine, ReportRequest("billing"))
+    assert [(row["topic"], row["open"]) for row in rows] == [("parked", 1)]
 
 
 async def test_aborted_dead_letters_and_markers_do_not_count(connection: Connection) -> None:
