@@ -7,12 +7,16 @@ The name alone does not make a retry topic: a group must read the topic whose re
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING
 
 from redbroker.admin.lag import rank_by_lag
 from redbroker.admin.reports.lag import LagRow
 from redbroker.base.retry_topics import RETRY_TOPIC as RETRY_TOPIC
 from redbroker.base.retry_topics import Reader as Reader
 from redbroker.base.retry_topics import find_retry_topics as find_retry_topics
+
+if TYPE_CHECKING:
+    from redbroker.admin.reports.groups import GroupSnapshot
 
 
 class FoldedLagRow(LagRow):
@@ -31,6 +35,20 @@ def find_own_retry_topics(group: str, topics: Sequence[str]) -> dict[str, str]:
     """Return the retry topics of a group among the `topics` that it reads, each with its original topic."""
     readers = [Reader(group, topic) for topic in topics]
     return {name: reader.topic for name, reader in find_retry_topics(topics, readers).items()}
+
+
+def find_unused_retry_topics(group: GroupSnapshot) -> set[str]:
+    """Return the retry topics of a group that never had a record, unless something is wrong with them.
+
+    Wrong are a commit in an empty log, which has then lost records, and a partition that a running group does not read.
+    """
+    topics = sorted({row["topic"] for row in group["partitions"]})
+    unused_topics = set(find_own_retry_topics(group["group"], topics))
+    for row in group["partitions"]:
+        lacks_member = bool(group["members"]) and row["member"] is None
+        if row["end"] or row["committed"] or lacks_member:
+            unused_topics.discard(row["topic"])
+    return unused_topics
 
 
 def fold_lag_rows(rows: Iterable[LagRow]) -> list[FoldedLagRow]:

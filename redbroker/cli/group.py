@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
@@ -15,6 +16,7 @@ from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
 from redbroker.cli.completion import complete_groups, complete_topics
 from redbroker.cli.dlq_shared import ForceOption
+from redbroker.cli.folding import should_fold
 from redbroker.cli.output import print_page, print_result, print_rows
 from redbroker.cli.running import load_cluster_settings
 from redbroker.cli.shared import (
@@ -75,17 +77,27 @@ def describe(
     name: Name,
     watch: WatchOption = False,
     every_s: EveryOption = 1.0,
+    fold: Annotated[
+        bool | None,
+        typer.Option(
+            "--fold/--no-fold",
+            help="Leave out retry topics that were never needed. Default: only on a terminal.",
+            show_default=False,
+        ),
+    ] = None,
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
     """Show a group's members, their partitions, the lag of each partition, and the group's open dead letters."""
     from redbroker.cli.group_view import load_description, render, watch_group
 
+    is_folded = should_fold(fold, {"--format json": output is Format.JSON})
+
     async def print_group(cluster: Cluster) -> None:
         if watch:
-            await watch_group(cluster, name, every_s, output)
+            await watch_group(cluster, name, every_s, output, is_folded=is_folded)
         else:
-            print_page(output, await load_description(cluster, name), render)
+            print_page(output, await load_description(cluster, name), partial(render, is_folded=is_folded))
 
     run_with_cluster(load_cluster_settings(storage), print_group)
 

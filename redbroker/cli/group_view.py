@@ -6,6 +6,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.admin.folding import find_unused_retry_topics
 from redbroker.admin.groups import load_snapshot
 from redbroker.admin.moments import format_time
 from redbroker.admin.reports import catalog
@@ -15,6 +16,7 @@ from redbroker.admin.services import list_processes
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.logs import escape_controls
 from redbroker.base.units import format_count
+from redbroker.cli.folding import describe_folded
 from redbroker.cli.output import build_table, select_columns, watch
 from redbroker.cli.shared import Format
 from redbroker.machines.skipped_events import format_resend_command
@@ -86,24 +88,24 @@ def _describe_dead_letters(group: GroupSnapshot) -> list[str]:
     return lines
 
 
-def render(group: GroupSnapshot, history: Sequence[str] = ()) -> RenderableType:
+def render(group: GroupSnapshot, history: Sequence[str] = (), *, is_folded: bool = False) -> RenderableType:
     """Return the page of a group: a headline, what is wrong, partitions, members, and the changes in `history`."""
     from rich.console import Group as Lines
 
     outages = map(describe_outage, group.get("outages", []))
     lines: list[RenderableType] = [format_headline(group), *outages, *_describe_dead_letters(group)]
-    lines += render_details(group)
+    lines += render_details(group, is_folded=is_folded)
     lines += _render_skipped(group["group"], group.get("skipped", []))
     if history:
         lines += ["", *history]
     return Lines(*lines)
 
 
-def render_details(group: GroupSnapshot) -> list[RenderableType]:
+def render_details(group: GroupSnapshot, *, is_folded: bool = False) -> list[RenderableType]:
     """Return the lines below a group's headline: its problem, if any, its partitions, and its members.
 
     The table of partitions names the member that reads each one. In a share group, several members can read one
-    partition, so they get a second table instead.
+    partition, so they get a second table instead. `is_folded` leaves out the retry topics that were never needed.
     """
     is_share_group = group["type"] == "share"
     lines: list[RenderableType] = []
@@ -111,17 +113,25 @@ def render_details(group: GroupSnapshot) -> list[RenderableType]:
         lines.append(problem)
     extra_columns = BACKLOG_KEYS if is_share_group else ("member", "host")
     columns = ("topic", "partition", "committed", "end", "lag", "lag_s", *extra_columns)
-    partition_rows = [select_columns(row, columns) for row in group["partitions"]]
+    folded_topics = find_unused_retry_topics(group) if is_folded else set()
+    shown_rows = [row for row in group["partitions"] if row["topic"] not in folded_topics]
+    partition_rows = [select_columns(row, columns) for row in shown_rows]
     lines.append(build_table(partition_rows) if partition_rows else "no assigned partitions and no committed offsets")
+    if folded_topics:
+        lines.append(describe_folded(len(folded_topics)))
     if is_share_group:
         member_rows = [_build_share_member_row(member) for member in group["members"] if member["partitions"]]
         if member_rows:
             lines += ["", build_table(member_rows)]
+    shown_members = {row["member"] for row in shown_rows}
+    folded_members = {row["member"] for row in group["partitions"]} - shown_members
     for member in group["members"]:
         if member.get("standby"):
             lines.append(f"standby  {member['member']}  {member['host']}  {format_partitions(member['standby'])}")
         elif not member["partitions"]:
             lines.append(f"idle  {member['member']}  {member['host']}")
+        elif member["member"] in folded_members:
+            lines.append(f"only retry topics  {member['member']}  {member['host']}")
     return lines + _format_processes(group["members"])
 
 
@@ -211,7 +221,7 @@ def _format_service_note(member: MemberRow) -> str:
     return f" ({member['service']}, {member['process']})"
 
 
-async def watch_group(cluster: Cluster, name: str, every_s: float, output: Format) -> None:
+async def watch_group(cluster: Cluster, name: str, every_s: float, output: Format, *, is_folded: bool) -> None:
     """Show the group and its recent changes every `every_s` seconds, until Ctrl-C."""
     before: GroupSnapshot | None = None
     history: list[str] = []
@@ -224,4 +234,4 @@ async def watch_group(cluster: Cluster, name: str, every_s: float, output: Forma
         before = group
         return group
 
-    await watch(load_and_note_changes, lambda group: render(group, history), every_s, output)
+    await watch(load_and_note_changes, lambda group: render(group, history, is_folded=is_folded), every_s, output)

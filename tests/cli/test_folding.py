@@ -1,4 +1,4 @@
-"""`lag` and `topic list` fold retry topics for people, and never for scripts."""
+"""`lag`, `topic list` and `group describe` fold retry topics for people, and never for scripts."""
 
 from __future__ import annotations
 
@@ -9,6 +9,9 @@ from pathlib import Path
 import pytest
 
 from redbroker import Connection
+from redbroker.cli.group_view import render
+from redbroker.cli.output import print_page
+from redbroker.cli.shared import Format
 from tests.support.command import _Stream, as_json, command
 from tests.support.retry_topics import TOPICS, fill_retry_topics
 from tests.support.servers import Server
@@ -84,6 +87,41 @@ def test_json_is_never_folded() -> None:
 def test_a_pipe_is_folded_only_on_request(line: str) -> None:
     assert "orders.billing.retry-2" in command(*line.split()).out
     assert read_lines(*line.split(), "--fold")[-1] == FOOTER
+
+
+@pytest.mark.usefixtures("storage", "terminal")
+def test_describe_folds_only_retry_topics_that_were_never_needed() -> None:
+    _, _, _, *rows, footer = read_lines("group", "describe", "billing")
+    assert [row.split()[0] for row in rows] == ["orders", "orders.billing.retry-1", "uploads.retry-1"]
+    assert footer == "1 retry topic folded; --no-fold shows all topics"
+    assert "orders.billing.retry-2" in command("group", "describe", "billing", "--no-fold").out
+    assert len(as_json("group", "describe", "billing")["partitions"]) == 4
+
+
+@pytest.mark.usefixtures("storage")
+def test_describe_folds_a_pipe_only_on_request() -> None:
+    assert "orders.billing.retry-2" in command("group", "describe", "billing").out
+    assert "orders.billing.retry-2" not in command("group", "describe", "billing", "--fold").out
+
+
+@pytest.mark.usefixtures("storage")
+def test_folding_hides_no_problem_and_no_member(capsys: pytest.CaptureFixture[str]) -> None:
+    group = as_json("group", "describe", "billing")
+    orders, _, unused, _ = group["partitions"]
+    group["members"] = [{"member": "m1", "client": "c", "host": "web", "partitions": 2}]
+    unused["member"] = "m1"
+
+    def describe_with_second_partition(**changes: object) -> str:
+        group["partitions"] = [orders, unused, {**unused, "partition": 1, **changes}]
+        print_page(Format.TEXT, group, lambda group: render(group, is_folded=True))
+        return capsys.readouterr().out
+
+    folded_text = describe_with_second_partition()
+    assert "retry-2" not in folded_text
+    assert "only retry topics  m1  web" in folded_text
+    assert describe_with_second_partition(end=1, lag=1).count("retry-2") == 2
+    assert describe_with_second_partition(committed=5).count("retry-2") == 2
+    assert describe_with_second_partition(member=None).count("retry-2") == 2
 
 
 def test_with_a_login_only_what_the_user_may_see_is_folded(tmp_path: Path) -> None:
