@@ -26,8 +26,7 @@ from redbroker.cli.running import load_redis_settings
 from redbroker.cli.tuning import tune
 from redbroker.console.hosting.hosting import host_behind_http_port, host_on_own_port
 from redbroker.engine import Engine
-from redbroker.engine.groups.late import preload_groups
-from redbroker.engine.startup import preload, wait_for_storage
+from redbroker.engine.startup import preload, preload_reading, wait_for_storage
 from redbroker.engine.storage_url import format_storage_name, is_embedded
 from redbroker.security.addresses import is_loopback
 from redbroker.settings.config import SettingsError
@@ -111,7 +110,7 @@ def _find_failed_listener(server: Server, settings: Settings) -> Listener | None
 def preload_worker(settings: Settings) -> None:
     """Import the modules that a worker needs to start, so that slow imports do not count against a timeout later."""
     preload(settings)
-    preload_groups()
+    preload_reading()
     if settings.http_port is not None:  # slow imports, which other workers do not need
         for name in ("redbroker.broker.http.server", "redbroker.console.hosting.proxy", "prometheus_client"):
             import_module(name)

@@ -30,6 +30,7 @@ from redbroker.client.config import ClientConfig, warn_once
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.interface import require_redis
+from redbroker.engine.startup import preload_reading
 from redbroker.settings.kafka_configs.types import ConfigSource
 from redbroker.settings.kafka_configs.values import ConfigValue, check_topic_config
 
@@ -147,6 +148,7 @@ class Admin:
     async def __aenter__(self) -> Admin:
         if self._stack is not None:
             raise RuntimeError("This admin client is open already.")
+        preload_reading()
         async with contextlib.AsyncExitStack() as stack:
             if self._shared:
                 await self._connection._wait_until_shareable()
@@ -154,6 +156,7 @@ class Admin:
                 await stack.enter_async_context(self._connection)
             # Called only to do its slow imports now, and to raise if a shared connection is closed.
             make_cluster(self._connection)
+            self._connection.engine.watch_timeouts()  # or it could show dead members for ever
             self._stack = stack.pop_all()
         return self
 

@@ -25,8 +25,7 @@ from redbroker.client.config import ClientConfig, build_configs, warn_once
 from redbroker.client.tracing import load_for_sending, load_opentelemetry
 from redbroker.engine import Engine
 from redbroker.engine.audit.changes import describe_current_user
-from redbroker.engine.groups.late import preload_groups
-from redbroker.engine.startup import preload
+from redbroker.engine.startup import preload, preload_reading
 from redbroker.engine.storage_url import format_storage_name, is_kafka
 from redbroker.settings.config import DEFAULTS, NotGiven, Settings, SettingsError
 
@@ -70,8 +69,6 @@ class Connection:
     """Whether the producers of the SDK that use it report for the map of services."""
     _service_name: str | None = None
     """The name of the app that uses it."""
-    _only_sends = False
-    """Whether it belongs to a producer, or to an app without runners. It then imports less."""
     logs_risks = True
     """Whether it logs what can be lost with the settings of the Redis servers."""
 
@@ -108,7 +105,7 @@ class Connection:
     async def __aenter__(self) -> Connection:
         if self._engine is not None:
             raise RuntimeError("This connection is open already.")
-        self._import_for_clients()
+        load_for_sending()  # before any timeout runs
         if self.api == "sdk" and self.logs_risks and isinstance(self.settings.storage_url, NotGiven):
             storage_name = format_storage_name(self.settings.storage_url)
             warn_once(
@@ -126,14 +123,6 @@ class Connection:
             raise
         return self
 
-    def _import_for_clients(self) -> None:
-        """Import what the clients of this connection will need, before any timeout runs."""
-        if self._only_sends:
-            load_for_sending()
-        else:
-            load_opentelemetry()
-            preload_groups()
-
     async def _connect_to_brokers(self) -> None:
         """Open the engine that uses Kafka's protocol."""
         from redbroker.remote.engine import RemoteEngine
@@ -149,7 +138,7 @@ class Connection:
         An SDK process also publishes those of its settings that should be equal in the whole cluster and differ from
         their defaults, so that commands can show them.
         """
-        context = Engine.open(self.settings)
+        context = Engine.open(self.settings, reads=False)
         engine = await context.__aenter__()
         self._engine = engine
         engine.changes.author = describe_current_user()
@@ -171,6 +160,12 @@ class Connection:
         self._engine = None
         if context is not None:
             await context.__aexit__(error_type, error, traceback)
+
+
+def preload_for_reading() -> None:
+    """Import what only clients that read need. Call it before any timeout runs."""
+    load_opentelemetry()
+    preload_reading()
 
 
 def _warn_of_unused(settings: Settings) -> None:

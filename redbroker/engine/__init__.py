@@ -8,9 +8,10 @@ Each folder imports only those below it:
 
     interface.py       what the SDK needs of an engine
     startup.py         starts the embedded server; then `assembly.py` builds the engine
+    roles/             the parts and tasks of writing, reading and maintaining
     quorum/            voters, and the leader among them
     redis/  memory/    implement the storage: on Redis, and on fakeredis for tests
-    janitor/           retention and compaction
+    janitor/           retention and compaction, and the election of the process that runs them
     tier/              the bucket with older records of tiered topics
     streams/           the owners, state and outputs of stream tasks
     transactions/      the transaction coordinator, and markers
@@ -29,8 +30,10 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import dataclass, field
+from functools import cached_property
 from typing import TYPE_CHECKING
 
+from redbroker.base.late_module import IMPORT_LOCK
 from redbroker.engine.lifetime import Lifetime
 
 if TYPE_CHECKING:
@@ -43,6 +46,7 @@ if TYPE_CHECKING:
     from redbroker.engine.groups.renames import Rename, Renames
     from redbroker.engine.groups.service_reports import ServiceReport
     from redbroker.engine.groups.share_offsets import ShareOffsets
+    from redbroker.engine.health.expiry import Expiry
     from redbroker.engine.health.pressure import Pressure
     from redbroker.engine.health.status import ClusterStatus
     from redbroker.engine.janitor.cache_sweeper import CacheSweeper
@@ -56,9 +60,12 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.metadata.workers import Workers
     from redbroker.engine.notifications import Notifications
+    from redbroker.engine.pauses import Pauses
     from redbroker.engine.redis.checks import Finding
     from redbroker.engine.redis.routing.presence import RedisPresenceLink
     from redbroker.engine.redis.storage import RedisStorage
+    from redbroker.engine.roles.maintaining import Maintaining
+    from redbroker.engine.roles.reading import Reading
     from redbroker.engine.shares.activity import Activity, GroupPart
     from redbroker.engine.shares.dead_letters import DeadLetters
     from redbroker.engine.shares.delayed import Delayed
@@ -79,10 +86,11 @@ __all__ = ["Engine"]
 
 @dataclass(kw_only=True, eq=False, repr=False)
 class Engine:
-    """All parts of the engine in one process, built by `assembly.py`."""
+    """The engine of one process. Its fields are the role of writing; the other roles are built at their first use."""
 
     settings: Settings
     """The settings of the process, with the present rules of the cluster."""
+    lifetime: Lifetime
     storage: Storage
     notifications: Notifications
     topics: Topics
@@ -94,14 +102,7 @@ class Engine:
     stored_audit: StoredAudit
     durability: Durability
     own_rules: OwnRules
-    groups: Groups
-    presence: Presence
-    offsets: Offsets
-    renames: Renames
     shares: Shares
-    share_offsets: ShareOffsets
-    lags: Lags
-    dead_letters: DeadLetters
     delayed: Delayed
     schedules: Schedules
     job_sets: JobSets
@@ -110,20 +111,119 @@ class Engine:
     limits: Limits
     status: ClusterStatus
     pressure: Pressure
-    janitor: Janitor
-    cache_sweeper: CacheSweeper
-    tier: WorkerTier
-    cluster_id: str
-    transactions: Transactions
-    transactional_writes: TransactionalWrites
-    abandoned_transactions: Abandoned
+    expiry: Expiry
+    pauses: Pauses
+    cluster_id: str = ""
     producer_ids: ProducerIds
-    presence_link: RedisPresenceLink | None = None
-    """None in memory, where no process can die alone."""
     findings: list[Finding] = field(default_factory=list)
     """What is wrong or notable in the settings of the Redis servers, risks first."""
     is_remote: bool = False
     server: str = "Redis"
+    reads: bool = False
+    """Whether `start_reading` was called."""
+    _watches_timeouts: bool = False
+
+    # --- roles -----------------------------------------------------------------------------------------------------
+
+    def start_reading(self) -> None:
+        """Take the role of a reader until the engine closes. In the election, it goes before mere senders."""
+        self.reads = True
+        self.watch_timeouts()
+
+    def watch_timeouts(self) -> None:
+        """From now on, watch the timeouts of the groups and transactions that this process uses."""
+        if not self._watches_timeouts:
+            self._watches_timeouts = True
+            for task in self.reading.list_tasks():
+                self.lifetime.run(task())
+
+    @cached_property
+    def reading(self) -> Reading:
+        """The parts for groups and transactions."""
+        with IMPORT_LOCK:
+            from redbroker.engine.roles.reading import Reading
+
+        return Reading(self)
+
+    @cached_property
+    def maintaining(self) -> Maintaining:
+        """The parts for retention, compaction and tiering."""
+        with IMPORT_LOCK:
+            from redbroker.engine.roles.maintaining import Maintaining
+
+        return Maintaining(self)
+
+    @cached_property
+    def groups(self) -> Groups:
+        """The groups of all types."""
+        return self.reading.groups
+
+    @cached_property
+    def offsets(self) -> Offsets:
+        """The committed offsets of consumer groups."""
+        return self.reading.offsets
+
+    @cached_property
+    def share_offsets(self) -> ShareOffsets:
+        """The positions of share groups."""
+        return self.reading.share_offsets
+
+    @cached_property
+    def lags(self) -> Lags:
+        """How far groups are behind."""
+        return self.reading.lags
+
+    @cached_property
+    def renames(self) -> Renames:
+        """The groups that were renamed."""
+        return self.reading.renames
+
+    @cached_property
+    def presence(self) -> Presence:
+        """Which members are connected."""
+        return self.reading.presence
+
+    @cached_property
+    def presence_link(self) -> RedisPresenceLink | None:
+        """The connections of the members in this process. None in memory, where no process can die alone."""
+        return self.reading.presence_link
+
+    @cached_property
+    def dead_letters(self) -> DeadLetters:
+        """Writes the dead letters of share groups."""
+        return self.reading.dead_letters
+
+    @cached_property
+    def transactions(self) -> Transactions:
+        """The coordinator of transactions."""
+        return self.reading.transactions
+
+    @cached_property
+    def transactional_writes(self) -> TransactionalWrites:
+        """Writes records and offsets in transactions."""
+        return self.reading.transactional_writes
+
+    @cached_property
+    def abandoned_transactions(self) -> Abandoned:
+        """Ends transactions that have lost their marker."""
+        return self.reading.abandoned
+
+    @cached_property
+    def janitor(self) -> Janitor:
+        """Retention and compaction."""
+        return self.maintaining.janitor
+
+    @cached_property
+    def cache_sweeper(self) -> CacheSweeper:
+        """Frees the caches of a worker."""
+        return self.maintaining.cache_sweeper
+
+    @cached_property
+    def tier(self) -> WorkerTier:
+        """The bucket, as a worker uses it."""
+        return self.maintaining.tier
+
+    # --- calls -----------------------------------------------------------------------------------------------------
 
     @property
     def risks(self) -> list[Finding]:
@@ -166,12 +266,22 @@ class Engine:
 
     @classmethod
     @contextlib.asynccontextmanager
-    async def open(cls, settings: Settings) -> AsyncIterator[Engine]:
-        """Open an engine for the time of the `async with` block; raise `StorageError` if Redis cannot be used."""
+    async def open(cls, settings: Settings, *, reads: bool = True) -> AsyncIterator[Engine]:
+        """Open an engine for the time of the `async with` block; raise `StorageError` if Redis cannot be used.
+
+        Without `reads`, it only has the role of writing, until `start_reading` is called.
+        """
+        from redbroker.engine.startup import preload_reading
+
+        if reads:
+            preload_reading()
         async with Engine.connect(settings) as storage, Lifetime() as lifetime:
             from redbroker.engine.assembly import open_engine
 
-            yield await open_engine(settings, storage, lifetime)
+            engine = await open_engine(settings, storage, lifetime)
+            if reads:
+                engine.start_reading()
+            yield engine
 
     @classmethod
     @contextlib.asynccontextmanager
@@ -192,4 +302,6 @@ class Engine:
         from redbroker.engine.assembly import open_in_memory
 
         async with Lifetime() as lifetime:
-            yield await open_in_memory(settings, now_ms, lifetime)
+            engine = await open_in_memory(settings, now_ms, lifetime)
+            engine.start_reading()
+            yield engine

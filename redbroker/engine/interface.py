@@ -18,12 +18,12 @@ if TYPE_CHECKING:
     from redbroker.base.types import TopicPartition
     from redbroker.engine.groups.group_list import ListedGroup
     from redbroker.engine.groups.offsets import Commit, Committed
-    from redbroker.engine.groups.pauses import Pauses
     from redbroker.engine.groups.renames import Rename
     from redbroker.engine.groups.service_reports import ServiceReport
     from redbroker.engine.log.log import Append, Appended, Bounds, EpochEnd, Read, ReadResult
     from redbroker.engine.log.lost_writes import LostWrites
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.pauses import Pauses
     from redbroker.engine.shares.activity import GroupPart
     from redbroker.machines.assigned_group import HeartbeatResponse
     from redbroker.machines.consumer_group import ConsumerHeartbeat
@@ -118,8 +118,6 @@ class ClientProducerIds(Protocol):
 class ClientGroups(Protocol):
     """Consumer groups."""
 
-    pauses: Pauses
-
     @property
     def settings_of(self) -> Callable[[str], Settings]: ...
     def version(self, name: str) -> int: ...
@@ -203,6 +201,7 @@ class ClientEngine(Protocol):
     cluster_id: str
     is_remote: bool
     server: str
+    pauses: Pauses
 
     @property
     def topics(self) -> ClientTopics: ...
@@ -222,6 +221,8 @@ class ClientEngine(Protocol):
     def transactions(self) -> ClientTransactions: ...
     @property
     def transactional_writes(self) -> ClientWrites: ...
+    def start_reading(self) -> None: ...
+    def watch_timeouts(self) -> None: ...
     async def is_reachable(self) -> bool: ...
     async def hidden_retries(self, topic: str, group: str) -> list[str]: ...
     async def load_renames(self) -> list[Rename]: ...

@@ -237,6 +237,8 @@ Cluster: rb:{meta}:…
                             as in a group: the reports of processes, see groups/service_reports.py; they expire
     outbox_marks   hash     which rows of an outbox are meant for this storage, see app/outbox/embedded_marks.py
     own_rules      hash     process -> "<end, ms> <JSON {process, rules}>", see metadata/own_rules.py
+    maintainer     hash     the lease to maintain without workers, see lua/elect.lua; it expires. `:<checksum>` follows
+                            for other settings, and `:topic:<name>` for the senders of a compacted topic
     mirrors        hash     topic name -> a time that changes while `redbroker mirror` runs, see metadata/mirrors.py
     unlogged       list     JSON of each change by a command or an app, until it is in the audit log of a worker
     taken          hash     worker -> the changes that it is writing, see take_changes.lua
@@ -553,6 +555,7 @@ class MetaKeys:
         "journal",
         "losses",
         "lost",
+        "maintainer",
         "mirrors",
         "missing",
         "needs",
@@ -609,6 +612,7 @@ class MetaKeys:
         self.losses = f"{stem}losses".encode()
         self.lost = f"{stem}lost".encode()
         self.needs = f"{stem}needs".encode()
+        self.maintainer = f"{stem}maintainer".encode()
         self.mirrors = f"{stem}mirrors".encode()
         self.missing = f"{stem}missing".encode()
         self.absent = f"{stem}absent".encode()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import contextvars
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any
@@ -13,6 +14,9 @@ from redbroker.base.background import cancel_and_wait
 
 log = logging.getLogger(__name__)
 
+Task = Callable[[], Coroutine[Any, Any, None]]
+"""Runs until it is cancelled. It survives errors, because it uses `redbroker/base/periodic.py`."""
+
 
 class Lifetime(contextlib.AsyncExitStack):
     """Ends tasks and closes connections at the end of an `async with` block, the last one first.
@@ -20,6 +24,11 @@ class Lifetime(contextlib.AsyncExitStack):
     It also does so if the surrounding scope is cancelled: an engine that is closed halfway would leave its embedded
     server running.
     """
+
+    def __init__(self) -> None:
+        super().__init__()
+        # A role can begin inside a request. Its tasks must not keep the trace and the log fields of that request.
+        self._context = contextvars.copy_context()
 
     def at_end(self, close: Callable[[], Awaitable[object]]) -> None:
         """Await `close()` at the end of the `async with` block, shielded from cancellation."""
@@ -32,7 +41,7 @@ class Lifetime(contextlib.AsyncExitStack):
 
     def run(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work` in the background until the end. An unexpected error is logged; only this work stops."""
-        task = asyncio.create_task(work)
+        task = asyncio.create_task(work, context=self._context.copy())
 
         def log_failure(task: asyncio.Task[None]) -> None:
             if not task.cancelled() and (error := task.exception()):

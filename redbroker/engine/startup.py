@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, TypeVar
 from redbroker.base import anyio_scopes
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.late_module import import_late
 from redbroker.engine.storage_url import embedded_directory, is_embedded, is_kafka
 from redbroker.settings.config import SettingsError
 
@@ -34,7 +35,7 @@ OnOutage = Callable[[KafkaError | None], None]
 
 
 def preload(settings: Settings) -> None:
-    """Import the modules that an engine needs, before any connection is opened.
+    """Import the modules that every engine needs, before any connection is opened.
 
     If they were imported while a timeout runs, a slow disk could use it up, and the error would blame the server.
     """
@@ -49,6 +50,12 @@ def preload(settings: Settings) -> None:
     import_module("encodings.idna")
     with contextlib.suppress(RuntimeError):  # the main thread has ended
         import_module("concurrent.futures.thread")
+
+
+def preload_reading() -> None:
+    """Import the other roles, for the same reason as `preload`. A process that reads may have to maintain, too."""
+    import_late("redbroker.engine.roles.reading")
+    import_late("redbroker.engine.roles.maintaining")
 
 
 async def connect(settings: Settings, lifetime: Lifetime) -> RedisStorage:

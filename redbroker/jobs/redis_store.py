@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.durations import JOB_WAIT_MS_MAX
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import value_or_raise
+from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import Read, gather_results
 from redbroker.engine.shares.delayed import NewRecord, RecordLocation, make_lookup_key, new_id
 from redbroker.engine.shares.parking import list_parked_keys, park_jobs, wake_parked
@@ -72,6 +73,9 @@ class RedisStore(RedisSets):
 
     async def create(self, priorities: bool) -> None:
         """Create the share group, unless there is a group with its name."""
+        key = GroupKeys(self._engine.settings.key_prefix, self._queue).head
+        if await self._engine.storage.call(key, "HEXISTS", key, "type"):  # the usual case, which needs no groups
+            return
         topics = list_priority_topics(self._queue) if priorities else [self._queue]
         await self._engine.share_offsets.create(self._queue, topics)
 

@@ -318,3 +318,6 @@ STATES = (EMPTY, PREPARING, COMPLETING, STABLE)
 GROUP_FIELDS = ClassicGroup().to_json().keys()
 VERBATIM_FIELDS = GROUP_FIELDS - {"type", "phase", "members", "grown"}
 """The fields of `ClassicGroup` that are stored under their own name, without a conversion."""
+
+
+CLASSIC_REQUESTS = (JoinGroup, SyncGroup, Heartbeat, LeaveGroup)

@@ -37,7 +37,7 @@ from redbroker.machines.assigned_group import (
     with_member,
 )
 from redbroker.machines.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, NO_PARTITIONS, Partitions, choose_assignor
-from redbroker.machines.group import CONSUMER_PROTOCOL, Expire, GroupContext, Refresh, Session, Step, Tick
+from redbroker.machines.group import CONSUMER_PROTOCOL, Expire, GroupContext, Refresh, Session, Step, Tick, TypedEvent
 from redbroker.machines.members import check_deadlines, find_member, find_static_member
 from redbroker.machines.reconciliation import (
     JOIN,
@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class ConsumerHeartbeat:
+class ConsumerHeartbeat(TypedEvent):
     """A heartbeat of a member of a consumer group. The response is `HeartbeatResponse`.
 
     A field that is None, or a rebalance timeout of -1, has not changed since the last heartbeat. An empty `pattern`
@@ -67,6 +67,8 @@ class ConsumerHeartbeat:
     ACLs. If `session_timeout_ms` is 0, that of the group applies. Only members in the SDK can have their own.
     `label` is read only when the member joins.
     """
+
+    group_type = "consumer"
 
     member_id: str
     member_epoch: int

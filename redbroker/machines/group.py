@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol
+from typing import Any, ClassVar, NamedTuple, Protocol
 
 from redbroker.machines.subscriptions import Catalogue, Visible
 
@@ -21,8 +21,13 @@ READING_PROTOCOLS = (CONSUMER_PROTOCOL, STREAMS_PROTOCOL)
 """The protocol types of groups that know which topics their members read."""
 EMPTY = "Empty"
 """The state of a group without members."""
-CLASSIC_REQUESTS = ("JoinGroup", "SyncGroup", "Heartbeat", "LeaveGroup")
-"""The class names of the events of the classic protocol. Other types reject them without importing that protocol."""
+
+
+class TypedEvent:
+    """An event that requires a group of `group_type`, and creates one if there is none. Others apply to any group."""
+
+    __slots__ = ()
+    group_type: ClassVar[str]
 
 
 class Session(NamedTuple):

@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
-from redbroker.machines.group import CLASSIC_REQUESTS, Expire, Refresh, Session, Step, Tick
+from redbroker.machines.classic_types import CLASSIC_REQUESTS, JoinGroup
+from redbroker.machines.group import Expire, Refresh, Session, Step, Tick
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,9 +68,9 @@ def step(group: LaterGroup, event: Any) -> Step:
         return Step(group, group.error)
     if not group.other_type:
         code = ErrorCode.COORDINATOR_NOT_AVAILABLE
-    elif type(event).__name__ == "JoinGroup":
+    elif isinstance(event, JoinGroup):
         code = ErrorCode.INCONSISTENT_GROUP_PROTOCOL
-    elif type(event).__name__ in CLASSIC_REQUESTS:
+    elif isinstance(event, CLASSIC_REQUESTS):
         code = ErrorCode.UNKNOWN_MEMBER_ID
     else:
         code = ErrorCode.GROUP_ID_NOT_FOUND

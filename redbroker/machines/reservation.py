@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.machines.assigned_group import AssignedGroup, update_topics, with_member
-from redbroker.machines.group import GroupContext, Step
+from redbroker.machines.group import GroupContext, Step, TypedEvent
 from redbroker.machines.reconciliation import JOIN, Member
 
 if TYPE_CHECKING:
@@ -23,11 +23,13 @@ PLACEHOLDER_PREFIX = "placeholder-"
 
 
 @dataclass(frozen=True, slots=True)
-class Reserve:
+class Reserve(TypedEvent):
     """The event that adds or renews a placeholder. The response is its member epoch, or NON_EMPTY_GROUP.
 
     `topics` are a topic, and the old group's retry topics for it. `partitions` are all of theirs.
     """
+
+    group_type = "consumer"
 
     member_id: str
     new_name: str

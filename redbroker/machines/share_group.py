@@ -33,7 +33,7 @@ from redbroker.machines.assigned_group import (
     with_member,
 )
 from redbroker.machines.assignors import NO_PARTITIONS
-from redbroker.machines.group import Expire, GroupContext, Refresh, Step, Tick
+from redbroker.machines.group import Expire, GroupContext, Refresh, Step, Tick, TypedEvent
 from redbroker.machines.reconciliation import LEAVE, Member
 from redbroker.machines.share_assignor import simple
 
@@ -46,12 +46,14 @@ JOIN = 0
 
 
 @dataclass(frozen=True, slots=True)
-class ShareHeartbeat:
+class ShareHeartbeat(TypedEvent):
     """A heartbeat of a member of a share group. The response is `HeartbeatResponse`.
 
     A field that is None has not changed since the last heartbeat. If `session_timeout_ms` is 0, that of the group
     applies. Only members in the SDK can have their own. `label` is read only when the member joins.
     """
+
+    group_type = "share"
 
     member_id: str
     member_epoch: int
@@ -74,11 +76,13 @@ class ShareHeartbeat:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeOffsets:
+class ChangeOffsets(TypedEvent):
     """An operator sets the group's offsets in the topics `moved`, or deletes its offsets in the topics `forgotten`.
 
     The response is NON_EMPTY_GROUP if the group has members. If there is no group, setting offsets creates it.
     """
+
+    group_type = "share"
 
     moved: frozenset[str] = frozenset()
     forgotten: frozenset[str] = frozenset()

@@ -16,6 +16,7 @@ from redbroker.base.units import format_count
 from redbroker.engine.groups.service_reports import ServiceReport, encode_report
 from redbroker.engine.lifetime import Lifetime
 from redbroker.engine.log.lost_writes import LostWrites
+from redbroker.engine.pauses import Pauses
 from redbroker.remote.appends import RemoteProducerIds
 from redbroker.remote.brokers import SERVER, Brokers
 from redbroker.remote.channel import load_api
@@ -83,6 +84,7 @@ class RemoteEngine:
         self.brokers = brokers
         self.cluster_id = brokers.cluster_id
         self.tasks = TaskSet()
+        self.pauses = Pauses(SERVER)
         self.topics = RemoteTopics(brokers, settings)
         self.leaders = Leaders(brokers, self.topics)
         self.log = RemoteLog(self.leaders, self.tasks)
@@ -109,13 +111,19 @@ class RemoteEngine:
             lifetime.at_end(engine.presence_link.close)
             lifetime.run(engine.topics.run())
             lifetime.run(engine.lost_writes.run())
-            lifetime.run(engine.groups.pauses.run())
+            lifetime.run(engine.pauses.run())
             yield engine
 
     @classmethod
     def of_url(cls, settings: Settings, client_id: str) -> contextlib.AbstractAsyncContextManager[RemoteEngine]:
         """Return a context manager that opens an engine for the brokers in `settings.storage_url`."""
         return cls.open(settings, Brokers(Target.from_url(settings, client_id)))
+
+    def start_reading(self) -> None:
+        """Do nothing, because the brokers coordinate and maintain."""
+
+    def watch_timeouts(self) -> None:
+        """Do nothing, because the brokers watch them."""
 
     async def is_reachable(self) -> bool:
         """Return whether a broker responds, and can reach its storage. Sends no request if one has just succeeded."""

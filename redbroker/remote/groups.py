@@ -13,9 +13,8 @@ from uuid import UUID
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.errors import check_group_id
 from redbroker.engine.groups.group_list import ListedGroup
-from redbroker.engine.groups.pauses import Pauses
 from redbroker.machines.assigned_group import HeartbeatResponse
-from redbroker.remote.brokers import GROUP_KEY_TYPE, INT32_MAX, SERVER
+from redbroker.remote.brokers import GROUP_KEY_TYPE, INT32_MAX
 from redbroker.remote.remedies import BRIEF_WAIT_S, repeat
 from redbroker.security.permissions import Permission
 
@@ -50,7 +49,6 @@ class RemoteGroups:
         self._topics = topics
         self._settings = settings
         self._cached_groups: dict[str, CachedGroup] = {}
-        self.pauses = Pauses(SERVER)
 
     def settings_of(self, name: str) -> Settings:
         """Return the settings with the heartbeat interval and the session timeout that the brokers have for a group."""

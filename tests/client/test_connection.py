@@ -110,7 +110,7 @@ async def test_a_process_says_that_it_has_no_address(
     monkeypatch.delenv("REDBROKER_STORAGE_URL", raising=False)
     if given == "variable":
         monkeypatch.setenv("REDBROKER_STORAGE_URL", "embedded:")
-    monkeypatch.setattr(Engine, "open", lambda settings: Engine.in_memory(settings, lambda: 0))
+    monkeypatch.setattr(Engine, "open", lambda settings, reads: Engine.in_memory(settings, lambda: 0))
     app = RedBroker("embedded:" if given == "argument" else None)
     async with app.test():
         assert not caplog.messages

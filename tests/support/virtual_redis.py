@@ -37,7 +37,7 @@ class VirtualRedis:
         patch.setattr(Engine, "open", self._open)
 
     @contextlib.asynccontextmanager
-    async def _open(self, settings: Settings) -> AsyncIterator[Engine]:
+    async def _open(self, settings: Settings, *, reads: bool = True) -> AsyncIterator[Engine]:
         assert settings.storage_url == self.url, "virtual time does not wait for a real server"
         storage = MemoryStorage(lambda: 0)
         notifications = MemoryNotifications(storage)
@@ -47,7 +47,10 @@ class VirtualRedis:
         try:
             async with Lifetime() as lifetime:
                 lifetime.at_end(notifications.close)
-                yield await assemble(settings, storage, notifications, MemoryDurability(settings, 0), lifetime)
+                engine = await assemble(settings, storage, notifications, MemoryDurability(settings, 0), lifetime)
+                if reads:
+                    engine.start_reading()
+                yield engine
         finally:
             self._subscribers.remove(subscriber)
 

@@ -30,7 +30,9 @@ pytestmark = pytest.mark.slow
 
 ROOT = Path(__file__).parents[2]
 PAUSES = {
+    "base.periodic.wait",
     "engine.audit.changes.wait",
+    "engine.janitor.intervals.wait",
     "engine.metadata.follower.run",
     "engine.metadata.workers.run",
     "engine.redis.embedded._until_closed",

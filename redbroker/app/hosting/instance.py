@@ -38,6 +38,7 @@ from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
+from redbroker.client.connection import preload_for_reading
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.producer import Producer
@@ -339,9 +340,10 @@ class Instance:
         declared = self._declared
         sender = self._sender
         wait_for = partial(wait_for_storage, settings, on_outage=on_outage)
+        has_runners = bool(declared.subscriptions or self._workers or declared.relay) and not self.only_sends
+        if has_runners or declared.config.application_id is not None:
+            preload_for_reading()
         if not self._is_shared:
-            has_runners = bool(declared.subscriptions or self._workers or declared.relay) and not self.only_sends
-            self.connection._only_sends = not has_runners and declared.config.application_id is None
             await wait_for(lambda: stack.enter_async_context(self.connection))
         self.producer = Producer(self.connection, **declared.config.explicit_settings_for(ProducerConfig))
         await wait_for(self.producer.__aenter__)
@@ -627,7 +629,7 @@ class Instance:
             async with timeout(SLOW_STOP_S):
                 if await engine.is_reachable():
                     return
-        if self.is_connected and not engine.groups.pauses.was_blocked_since(began_s):
+        if self.is_connected and not engine.pauses.was_blocked_since(began_s):
             log.warning(
                 "The app stops, but its storage does not respond. It waits up to drain_s for its unsent records, and"
                 " some seconds for its last commits."

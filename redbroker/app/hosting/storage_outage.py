@@ -76,4 +76,4 @@ class StorageOutage:
             async with timeout(PING_S):
                 return not await engine.is_reachable()
         except TimeoutError:
-            return self.explains_stalls or not engine.groups.pauses.was_blocked_since(began_s)
+            return self.explains_stalls or not engine.pauses.was_blocked_since(began_s)

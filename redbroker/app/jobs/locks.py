@@ -211,7 +211,7 @@ class JobLocks:
         unrenewed_s = self._clock.now_s() - renewed_s
         if unrenewed_s > lock_s:
             fix = "run blocking code in a function that is not async, or set a longer lock"
-            reason = self._engine.groups.pauses.explain_silence(unrenewed_s, fix)
+            reason = self._engine.pauses.explain_silence(unrenewed_s, fix)
         elif self._may_have_lost(unrenewed_s):
             reason = "this process has lost its connection for some seconds, so the others took it for dead"
         else:

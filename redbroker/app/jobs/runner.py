@@ -85,6 +85,7 @@ class QueueRunner(Runner):
     ) -> None:
         super().__init__()
         engine = instance.connection.engine
+        engine.start_reading()
         clock = sender.clock
         store = get_queue_store(sender, queue.name)
         if annotation_problem := worker.check_annotation(queue.value_type):

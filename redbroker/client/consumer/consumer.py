@@ -26,7 +26,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
-from redbroker.client.connection import Connection, configure_client
+from redbroker.client.connection import Connection, configure_client, preload_for_reading
 from redbroker.client.consumer import log_offsets
 from redbroker.client.consumer.assignment import Assignment
 from redbroker.client.consumer.commits import IN_TRANSACTION, Commits, Offsets
@@ -147,6 +147,7 @@ class Consumer:
     async def __aenter__(self) -> Consumer:
         if self._open_engine is not None:
             raise RuntimeError("This consumer is open already.")
+        preload_for_reading()
         if self._shared:
             await self._connection._wait_until_shareable()
         else:
@@ -158,6 +159,7 @@ class Consumer:
         except BaseException:
             await self._stack.aclose()
             raise
+        engine.start_reading()
         self._open_engine = engine
         self._assignment.topics = engine.topics
         keep_freed_memory(self.config.prefetch_bytes)

@@ -362,7 +362,7 @@ class Membership:
         self._warned_s = self._confirmed_s
         silent_s = asyncio.get_running_loop().time() - self._confirmed_s
         # The connection warns of an outage, once for all groups. If the member was removed, that is a warning, too.
-        level = logging.WARNING if self._engine.groups.pauses.was_mostly_blocked(silent_s) else logging.INFO
+        level = logging.WARNING if self._engine.pauses.was_mostly_blocked(silent_s) else logging.INFO
         log.log(
             level,
             "Group %r: no heartbeat for %.1f s. The session timeout is %.1f s, so other members may own the partitions"
@@ -377,7 +377,7 @@ class Membership:
     def _explain_silence(self) -> str:
         """Return why no heartbeat has succeeded since the last one."""
         silent_s = asyncio.get_running_loop().time() - self._confirmed_s
-        return self._engine.groups.pauses.explain_silence(silent_s, "run blocking code in a thread")
+        return self._engine.pauses.explain_silence(silent_s, "run blocking code in a thread")
 
     def _explain_wait(self) -> None:
         """Log a wait for partitions of other members: once after `MENTION_AFTER_S`, and once more as a warning."""

@@ -47,7 +47,7 @@ class MemberPresence:
         self._group = group
         self._member_id = member_id
         self._lone_check_s = lone_check_s
-        self._pauses = engine.groups.pauses
+        self._pauses = engine.pauses
         self._wakeup = Wakeup()
         self._absent_backoff = Backoff(URGENT_CHECK_S, LONE_CHECK_S)
         self._suspects = Suspects()

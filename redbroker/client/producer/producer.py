@@ -87,7 +87,6 @@ class Producer:
             if self._shared:
                 await self._connection._wait_until_shareable()
             else:
-                self._connection._only_sends = True
                 await stack.enter_async_context(self._connection)
             engine = self._connection.engine
             if self.config.preload_topics and not engine.topics.is_listed:

@@ -90,6 +90,7 @@ class TransactionalSession:
         self.name = name
         self._config = producer_state.config
         self._send = send
+        producer_state.engine.watch_timeouts()
         self._transactions = producer_state.engine.transactions
         self._writes = producer_state.engine.transactional_writes
         self.state = TransactionState(producer_state, name)

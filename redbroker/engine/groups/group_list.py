@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
-from redbroker.engine.groups.late import classic_group
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.metadata.creators import Creators
 from redbroker.engine.metadata.list_copy import ListCopy
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_hash
+from redbroker.machines import classic_group
 from redbroker.machines.group import Group
 
 if TYPE_CHECKING:

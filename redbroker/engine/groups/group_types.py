@@ -15,12 +15,13 @@ import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.engine.groups.late import classic_group, consumer_group, consumer_protocol, migration, schema
-from redbroker.machines import later_group, share_group
-from redbroker.machines.group import CLASSIC_REQUESTS, CONSUMER_PROTOCOL, Group, LaterValue, Refresh, Step
+from redbroker.machines import classic_group, consumer_group, later_group, migration, share_group
+from redbroker.machines.classic_types import CLASSIC_REQUESTS
+from redbroker.machines.group import CONSUMER_PROTOCOL, Group, LaterValue, Refresh, Step, TypedEvent
 from redbroker.machines.later_group import LaterGroup
 from redbroker.machines.reconciliation import member_to_json
 from redbroker.machines.share_group import ShareGroup
+from redbroker.wire import consumer_protocol, schema
 
 if TYPE_CHECKING:
     from redbroker.machines.classic_group import ClassicGroup
@@ -46,8 +47,8 @@ class GroupType(NamedTuple):
     `owners` maps each `topic:partition` to `member id epoch client host`. `subscribed` returns whether a member reads a
     topic.
 
-    `events` has the class names of the events that require a group of this type, and create one if there is none. If
-    the group has one of the types in `converts`, such an event may convert it. A group of any other type rejects it.
+    A `TypedEvent` of this type may convert a group that has one of the types in `converts`. A group of any other type
+    rejects it.
     """
 
     step: Callable[[Any, Any, int, Settings, GroupContext], Step]
@@ -55,7 +56,6 @@ class GroupType(NamedTuple):
     member_to_json: Callable[[Any], Any]
     owners: Callable[[Any], Mapping[str, str]]
     subscribed: Callable[[Any, str], bool]
-    events: tuple[str, ...] = ()
     converts: tuple[str, ...] = ()
 
 
@@ -68,7 +68,7 @@ def step(group: Group | None, event: Any, now_ms: int, settings: Settings, conte
     if isinstance(group, LaterGroup):
         return later_group.step(group, event)
     current_type = "classic" if group is None else group.type
-    required_type = TYPE_BY_EVENT.get(type(event).__name__, current_type)
+    required_type = event.group_type if isinstance(event, TypedEvent) else current_type
     group_type = GROUP_TYPES[required_type]
     if current_type == "share" and required_type == "consumer":
         return Step(group, KafkaError(ErrorCode.GROUP_ID_NOT_FOUND, NAME_OF_QUEUE))
@@ -223,7 +223,7 @@ def reject_classic_request(group: Any, event: Any, now_ms: int, settings: Settin
 
     SyncGroup, Heartbeat and LeaveGroup get the response that they would get if there were no group.
     """
-    if type(event).__name__ not in CLASSIC_REQUESTS:
+    if not isinstance(event, CLASSIC_REQUESTS):
         return None
     if isinstance(event, classic_group.JoinGroup):
         return Step(group, KafkaError(ErrorCode.INCONSISTENT_GROUP_PROTOCOL, f"The group is a {group.type} group."))
@@ -264,22 +264,20 @@ def streams_from_json(value: Mapping[str, Any]) -> Group:
 
 # --- the table ---------------------------------------------------------------------------------------------------
 
-# With the lambdas, a state machine is imported only when it is used.
 GROUP_TYPES = {
     "classic": GroupType(
         step=step_classic_group,
-        from_json=lambda value: classic_group.ClassicGroup.from_json(value),
+        from_json=classic_group.ClassicGroup.from_json,
         member_to_json=lambda member: member.to_json(),
         owners=find_classic_owners,
         subscribed=is_classic_subscribed,
     ),
     "consumer": GroupType(
-        step=lambda *arguments: migration.step(*arguments),
-        from_json=lambda value: consumer_group.from_json(value),
+        step=migration.step,
+        from_json=consumer_group.from_json,
         member_to_json=member_to_json,
         owners=lambda group: group.describe_owners(),
         subscribed=lambda group, topic: group.is_subscribed(topic),
-        events=("ConsumerHeartbeat", "Reserve"),
         converts=("classic",),
     ),
     "share": GroupType(
@@ -288,7 +286,6 @@ GROUP_TYPES = {
         member_to_json=member_to_json,
         owners=lambda group: {},
         subscribed=ShareGroup.is_subscribed,
-        events=("ShareHeartbeat", "ChangeOffsets"),
     ),
     "streams": GroupType(
         step=step_streams_group,
@@ -296,9 +293,6 @@ GROUP_TYPES = {
         member_to_json=lambda member: member.to_json(),
         owners=lambda group: group.describe_owners(),
         subscribed=lambda group, topic: group.is_subscribed(topic),
-        events=("StreamsHeartbeat",),
         converts=("classic",),
     ),
 }
-TYPE_BY_EVENT = {event: name for name, group_type in GROUP_TYPES.items() for event in group_type.events}
-"""The group type that an event requires, by the name of its class. Other events apply to a group of any type."""

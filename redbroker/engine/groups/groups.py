@@ -31,25 +31,26 @@ from redbroker.engine.groups.errors import STORAGE_ERRORS, check_group_id
 from redbroker.engine.groups.event_batch import CachedGroup, EventBatch, PendingEvent
 from redbroker.engine.groups.group_list import GroupList, ListedGroup, encode_summary
 from redbroker.engine.groups.group_types import pack, unpack, wrong_type_error
-from redbroker.engine.groups.late import classic_group, consumer_protocol
-from redbroker.engine.groups.pauses import Pauses
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.scripts import script
 from redbroker.engine.shares.activity import LIMITS
+from redbroker.machines import classic_group
 from redbroker.machines.assigned_group import AssignedGroup, HeartbeatResponse
+from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.group import Delayed, Group, GroupContext, Refresh
 from redbroker.machines.later_group import LaterGroup
 from redbroker.machines.share_group import ShareGroup, ShareHeartbeat
 from redbroker.machines.subscriptions import Visible
+from redbroker.wire import consumer_protocol
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.durability import Durability
     from redbroker.engine.metadata.topics import Topics
     from redbroker.engine.notifications import Notifications
+    from redbroker.engine.pauses import Pauses
     from redbroker.engine.shares.shares import Shares
     from redbroker.engine.storage import Storage
-    from redbroker.machines.consumer_group import ConsumerHeartbeat
     from redbroker.machines.streams.heartbeat import StreamsHeartbeat, StreamsResponse
     from redbroker.settings.config import Settings
 
@@ -93,7 +94,7 @@ def choose_batch_size(cached: CachedGroup) -> int:
     assignment_count = 0
     for event_count, pending in enumerate(itertools.islice(cached.events, BATCH_MAX), start=1):
         event = pending.event
-        is_heartbeat = type(event).__name__ in ("ConsumerHeartbeat", "ShareHeartbeat")
+        is_heartbeat = isinstance(event, ConsumerHeartbeat | ShareHeartbeat)
         joins_or_leaves = is_heartbeat and event.member_epoch <= 0
         if joins_or_leaves:
             assignment_count += member_count
@@ -118,6 +119,7 @@ class Groups:
         durability: Durability,
         topics: Topics,
         shares: Shares,
+        pauses: Pauses,
     ) -> None:
         self._storage = storage
         self._notifications = notifications
@@ -128,12 +130,11 @@ class Groups:
         self._loop = asyncio.get_running_loop()
         self._cache: dict[str, CachedGroup] = {}
         self._tasks = TaskSet()
-        # With the lambdas, the codecs are imported only when they are used.
         self._context = GroupContext(
             topics.all(),
-            read_subscription=lambda data: consumer_protocol.read_subscription(data),
-            read_assignment=lambda data: consumer_protocol.read_assignment(data),
-            write_assignment=lambda partitions, version: consumer_protocol.write_assignment(partitions, version),
+            read_subscription=consumer_protocol.read_subscription,
+            read_assignment=consumer_protocol.read_assignment,
+            write_assignment=consumer_protocol.write_assignment,
         )
         self._topics_seen: dict[str, int] = {}  # the version of the topics that each consumer group was last given
         self.settings_of = topics.configs.group_settings
@@ -145,7 +146,7 @@ class Groups:
         self.before_deleting_offsets: Callable[[str, Collection[TopicPartition] | None], Awaitable[None]]
         """Awaited with a group and the partitions whose offsets it is about to lose. None stands for all."""
         self.before_deleting_offsets = lambda name, partitions: asyncio.sleep(0)
-        self.pauses = Pauses()
+        self.pauses = pauses
 
     def limit_patterns(self, visible: Visible) -> None:
         """Assign only visible topics to members that subscribe to a pattern. Call it again when permissions change."""

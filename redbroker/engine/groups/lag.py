@@ -26,10 +26,10 @@ from redbroker.base.retry_topics import choose_retry_topic, format_group_retry_t
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.groups.group_types import find_partition_owners
-from redbroker.engine.groups.late import reservation
 from redbroker.engine.groups.offsets import NO_COMMIT, Committed, parse_partition_field
 from redbroker.engine.health.status import AT_ONCE
 from redbroker.engine.log.log import Bounds, gather_results
+from redbroker.machines import reservation
 from redbroker.machines.group import Group
 from redbroker.machines.share_group import ShareGroup
 

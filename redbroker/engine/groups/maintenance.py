@@ -25,15 +25,16 @@ import orjson
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.periodic import repeat_after
 from redbroker.base.ticks import shorten_to_tick
 from redbroker.base.types import split_into_chunks
 from redbroker.base.units import format_count
 from redbroker.engine.groups.group_list import encode_summary
 from redbroker.engine.groups.group_types import GROUP_TYPES, is_subscribed
 from redbroker.engine.groups.offsets import NO_COMMIT, parse_partition_field
-from redbroker.engine.groups.pauses import LONG_S
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.metadata.workers import KEYS_AT_ONCE
+from redbroker.engine.pauses import LONG_S
 from redbroker.machines import later_group
 from redbroker.machines.group import EMPTY, READING_PROTOCOLS, Expire, Tick
 
@@ -218,16 +219,15 @@ class Maintenance:
 
     async def run(self) -> None:
         """Check groups every `group_tend_ms`, and each group at its next deadline. Never returns."""
-        self._tasks.start(self._groups.pauses.run())
         try:
-            while True:
-                await self._until_next_round()
-                try:
-                    await self.run_round()
-                except KafkaError as error:
-                    log.debug("Groups could not be maintained: %s", error)
+            await repeat_after("The check of groups", self.run_round, self._until_next_round)
         finally:
             self._tasks.cancel()
+
+    async def check_share_groups(self) -> None:
+        """Check each share group that has members, also if this process does not use it."""
+        groups = await self._groups.list(types=["share"])
+        await self._check_all([group.name for group in groups if group.state != EMPTY])
 
     async def catch_up(self, names: Iterable[str]) -> None:
         """Remove the members of these groups whose session has just ended, so that a request does not see them.

@@ -19,9 +19,9 @@ import orjson
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.types import TopicPartition
-from redbroker.engine.groups.late import classic_group, reservation
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.storage import parse_hash
+from redbroker.machines import classic_group, reservation
 from redbroker.machines.assigned_group import AssignedGroup
 
 if TYPE_CHECKING:

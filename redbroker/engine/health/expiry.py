@@ -9,10 +9,9 @@ The two are in different slots. So each change schedules a check soon after it, 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.poll_interval import compute_interval_multiplier
 from redbroker.engine.scripts import script
@@ -30,13 +29,13 @@ UNSCHEDULED_MAX = 100_000
 
 
 class Expiry:
-    """Deletes the hashes whose deadline has passed. Each process runs one."""
+    """Each process schedules the checks of its hashes. Those that maintain delete the expired ones of all."""
 
     def __init__(self, storage: Storage, pressure: Pressure, prefix: str) -> None:
         self._storage = storage
         self._pressure = pressure
         self._deadlines_key = MetaKeys(prefix).deadlines
-        # Hashes that could not be added to `deadlines`. The next round tries again.
+        # Hashes that could not be added to `deadlines`.
         self._unscheduled: set[bytes] = set()
 
     def track_expiry(self, key: bytes, shortest_ms: int) -> int:
@@ -66,22 +65,31 @@ class Expiry:
         If no master evicts keys, this still runs once in `IDLE_S`: hashes may be left from a time when a master had
         another maxmemory-policy.
         """
-        while True:
-            if self._pressure.evictable:
-                await asyncio.sleep(ROUND_S * compute_interval_multiplier(self._pressure.count_workers()))
-            else:
-                await asyncio.sleep(IDLE_S)
-            with contextlib.suppress(KafkaError):
-                while await self.round() == AT_ONCE:  # after a full round, more may be due
-                    pass
+        await repeat("The deletion of expired hashes", self._delete_all_due, self._choose_interval_s)
+
+    def _choose_interval_s(self) -> float:
+        if self._pressure.evictable:
+            return ROUND_S * compute_interval_multiplier(self._pressure.count_workers())
+        return IDLE_S
+
+    async def _delete_all_due(self) -> None:
+        while await self.round() == AT_ONCE:  # after a full round, more may be due
+            pass
+
+    async def reschedule_regularly(self) -> None:
+        """Schedule the checks again that `track_expiry` could not store. Never returns."""
+        await repeat("The scheduling of expiries", self.reschedule, ROUND_S)
+
+    def reschedule(self) -> None:
+        """Try again to schedule the checks of up to `AT_ONCE` hashes."""
+        for _ in range(min(AT_ONCE, len(self._unscheduled))):
+            self.track_expiry(self._unscheduled.pop(), CHECK_DELAY_MS)
 
     async def round(self) -> int:
         """Check up to `AT_ONCE` hashes that are due, and return their number.
 
         Expired hashes are deleted. The others are scheduled again, for the time that they have left.
         """
-        for _ in range(min(AT_ONCE, len(self._unscheduled))):
-            self.track_expiry(self._unscheduled.pop(), CHECK_DELAY_MS)
         # Claiming the due hashes keeps other processes from checking them for a while. `claim` identifies this claim.
         claim, *due_keys = await self._change_deadlines(claim_max=AT_ONCE)
         calls = [self._storage.run(script("end_held"), (key,), (), fail_fast=True) for key in due_keys]

@@ -9,9 +9,10 @@ Groups and transactional ids leave their caches when their lists are read: see `
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
+
+from redbroker.base.periodic import repeat
 
 if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
@@ -38,9 +39,7 @@ class CacheSweeper:
 
     async def run(self) -> None:
         """Sweep every `SWEEP_S`. Never returns."""
-        while True:
-            await asyncio.sleep(SWEEP_S)
-            self.sweep()
+        await repeat("The sweep of the caches", self.sweep, SWEEP_S)
 
     def sweep(self) -> None:
         """Drop from all caches what is no longer needed."""

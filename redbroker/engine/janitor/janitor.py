@@ -1,6 +1,6 @@
 """The janitor deletes expired batches and compacts logs. Each worker does this for the partitions that it leads.
 
-If no worker runs, each process that uses the SDK does it for all partitions.
+If no worker runs, one elected process does it for all partitions (`election.py`).
 
     retention    by age every `retention_check_ms`, by size every `retention_bytes_check_ms` (`retention.py`)
     compaction   every log.cleaner.backoff.ms, the dirtiest partition first, one at a time, under a lease
@@ -15,15 +15,17 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import random
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
+from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat_after
 from redbroker.engine.janitor.compaction import Compaction, parse_horizons
 from redbroker.engine.janitor.finished import FinishedJobs
-from redbroker.engine.janitor.retention import SHORT_INTERVAL_S, SPEEDUP, Retention
+from redbroker.engine.janitor.intervals import Intervals
+from redbroker.engine.janitor.retention import Retention
 from redbroker.engine.janitor.stats import JanitorStats
 from redbroker.engine.janitor.unique_keys import free_unique_keys
 from redbroker.engine.scripts import script
@@ -41,8 +43,6 @@ if TYPE_CHECKING:
     from redbroker.settings.config import Settings
 
 log = logging.getLogger(__name__)
-BACKOFF_MS_MIN = 20
-"""Kafka allows a log.cleaner.backoff.ms of 0, which would keep Redis busy."""
 COSTLY_WAIT_MS = 7 * 86_400_000
 """How long a few dirty records of a large partition wait, even if `segment.ms` is shorter. It is its default."""
 
@@ -80,14 +80,14 @@ class DirtyState(NamedTuple):
 
 
 class Janitor:
-    """Runs retention and compaction until the engine closes."""
+    """Runs retention and compaction."""
 
     def __init__(
         self,
         storage: Storage,
         log: Log,
         shares: Shares,
-        other_groups: OtherGroups,
+        get_other_groups: Callable[[], OtherGroups],
         topics: Topics,
         workers: Workers,
         settings: Settings,
@@ -100,6 +100,14 @@ class Janitor:
         self._topics = topics
         self._workers = workers
         self._pressure = pressure
+        self._log = log
+        self._get_other_groups = get_other_groups
+        self._intervals = Intervals(settings, topics.configs, pressure)
+        self._now_s = asyncio.get_running_loop().time
+        self.trimmed_s = self._now_s()
+        """When the last round of retention has begun or ended."""
+        self.on_error: Callable[[KafkaError], None] = lambda error: None
+        """Called with each error for which a partition is skipped."""
         self.stats = JanitorStats()
         self.retention = Retention(
             storage=storage,
@@ -109,62 +117,58 @@ class Janitor:
             pressure=pressure,
             stats=self.stats,
         )
-        self.finished_jobs = FinishedJobs(
-            log=log, shares=shares, other_groups=other_groups, settings=settings, pressure=pressure, stats=self.stats
+        self.retention.on_error = lambda error: self.on_error(error)
+
+    @cached_property
+    def finished_jobs(self) -> FinishedJobs:
+        """Deletes finished jobs. It needs groups, which a sender builds only if there are queues."""
+        return FinishedJobs(
+            log=self._log,
+            shares=self._shares,
+            other_groups=self._get_other_groups(),
+            settings=self._settings,
+            pressure=self._pressure,
+            stats=self.stats,
         )
 
-    async def run(self) -> None:
-        """Run all tasks at their intervals, and more often while memory is short; never returns."""
-        settings = self._settings
-        await asyncio.gather(
-            self._repeat(lambda: settings.retention_check_ms, self.trim, self._pressure.short),
-            self._repeat(lambda: settings.retention_bytes_check_ms, self.trim_by_size),
-            self._repeat(self._get_compaction_check_ms, self.compact),
-        )
+    async def trim_regularly(self) -> None:
+        """Call `trim` every `retention_check_ms` after `trimmed_s`, and when memory becomes short. Never returns."""
 
-    def _get_compaction_check_ms(self) -> int:
-        """Return the interval between checks for compaction: log.cleaner.backoff.ms if set, or the setting."""
-        backoff_ms = self._topics.configs.broker.get("log.cleaner.backoff.ms", self._settings.compaction_check_ms)
-        return max(BACKOFF_MS_MIN, int(backoff_ms))
+        async def wait() -> None:
+            await self._intervals.wait(lambda: self._settings.retention_check_ms, self.trimmed_s, self._pressure.short)
 
-    async def _repeat(
-        self, interval_ms: Callable[[], int], work: Callable[[], Awaitable[None]], wake_up: asyncio.Event | None = None
-    ) -> None:
-        """Call `work` at this interval, and as soon as `wake_up` is set. Log its errors. Never returns."""
-        while True:
-            await self._wait_for_next_round(interval_ms, wake_up or asyncio.Event())
-            try:
-                await work()
-            except KafkaError as error:
-                log.debug("A round of the janitor ended early: %s", error)
-            except Exception:
-                log.exception("A round of the janitor failed")
+        async def trim() -> None:
+            self.trimmed_s = self._now_s()  # a round that fails counts, too
+            await self.trim()
+            self.trimmed_s = self._now_s()
 
-    async def _wait_for_next_round(self, interval_ms: Callable[[], int], wake_up: asyncio.Event) -> None:
-        """Wait for about one interval, or until `wake_up` is set. While memory is short, wait much less.
+        await repeat_after("The retention", trim, wait)
 
-        The interval is read again during the wait, because a new rule of the cluster can change it.
-        """
-        now = asyncio.get_running_loop().time
-        jitter = random.uniform(0.8, 1.2)
-        if self._pressure.is_memory_short:
-            interval_s = interval_ms() / 1000 * jitter
-            await asyncio.sleep(min(interval_s / SPEEDUP, SHORT_INTERVAL_S))
-            return
-        began_s = now()
-        while not wake_up.is_set():
-            left_s = began_s + interval_ms() / 1000 * jitter - now()
-            if left_s <= 0:
-                return
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(wake_up.wait(), min(left_s, self._settings.metadata_refresh_ms / 1000))
+    async def trim_by_size_regularly(self) -> None:
+        """Call `trim_by_size` every `retention_bytes_check_ms`. Never returns."""
+
+        async def wait() -> None:
+            await self._intervals.wait(lambda: self._settings.retention_bytes_check_ms, since_s=self._now_s())
+
+        await repeat_after("The retention by size", self.trim_by_size, wait)
+
+    async def compact_regularly(self) -> None:
+        """Call `compact` every log.cleaner.backoff.ms. Never returns."""
+
+        async def wait() -> None:
+            await self._intervals.wait(self._intervals.get_compaction_ms, since_s=self._now_s())
+
+        await repeat_after("The compaction", self.compact, wait)
 
     async def list_led_partitions(self, is_selected: Callable[[Topic], bool] = lambda _: True) -> list[Partition]:
         """Return the partitions of the selected topics that this process leads, or all of them if no worker runs."""
         topics = [topic for topic in self._topics.all().values() if is_selected(topic)]
         partitions = []
         if not self._workers.live():
-            for topic in topics:
+            if topics:  # an idle process may have missed that records must be kept for longer
+                with contextlib.suppress(KafkaError):
+                    await self._topics.refresh()
+            for topic in filter(is_selected, self._topics.all().values()):
                 partitions += [self._partitions.get(topic, index) for index in range(topic.partitions)]
             return partitions
         for topic, index in await self._workers.find_led_partitions(topics):
@@ -187,19 +191,21 @@ class Janitor:
                     await free_unique_keys(self._shares, partition, queue)
             except KafkaError as error:
                 log.debug("%s: finished jobs will be deleted later: %s", partition.name, error)
+                self.on_error(error)
 
     async def trim_by_size(self) -> None:
         """Run retention once for the partitions with a `retention.bytes`."""
         await self.retention.run(await self.list_led_partitions(lambda topic: topic.retention_bytes >= 0), by_age=False)
 
-    async def compact(self) -> None:
-        """Compact the partitions that need it, the dirtiest first."""
+    async def compact(self, is_selected: Callable[[Topic], bool] = lambda _: True) -> None:
+        """Compact the partitions of the selected topics that need it, the dirtiest first."""
         ratios: dict[Partition, float] = {}
-        for partition in await self.list_led_partitions(lambda topic: topic.compacted):
+        for partition in await self.list_led_partitions(lambda topic: topic.compacted and is_selected(topic)):
             try:
                 ratio = await self.check_dirty_ratio(partition)
             except KafkaError as error:
                 log.debug("%s could not be checked for compaction: %s", partition.name, error)
+                self.on_error(error)
                 continue
             if ratio is not None:
                 ratios[partition] = ratio
@@ -261,6 +267,7 @@ class Janitor:
                 pass
         except KafkaError as error:
             self.stats.compactions_failed += 1
+            self.on_error(error)
             log.warning("%s could not be compacted; the next round tries again: %s", partition.name, error)
             return False
         return True

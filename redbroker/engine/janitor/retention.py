@@ -11,10 +11,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.errors import KafkaError
+from redbroker.engine.janitor.election import UNREACHABLE
+from redbroker.engine.janitor.intervals import SPEEDUP
 from redbroker.engine.log.partitions import STEP_BYTES, STEP_ENTRIES
 from redbroker.engine.scripts import script
 
@@ -31,12 +33,7 @@ log = logging.getLogger(__name__)
 
 ROUND_S_MIN = 5.0
 SCAN_BATCHES = 64
-SPEEDUP = 10
-"""If memory is short, retention runs this many times faster."""
-SHORT_INTERVAL_S = 1.0
-"""If memory is short, the longest time between two rounds."""
 FOREVER = -1
-UNREACHABLE = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.REQUEST_TIMED_OUT)
 
 
 class Retention:
@@ -58,6 +55,7 @@ class Retention:
         self._partitions = partitions
         self._topics = topics
         self._script = script("retain")
+        self.on_error: Callable[[KafkaError], None] = lambda error: None
 
     async def run(self, partitions: Iterable[Partition], *, by_age: bool = True) -> None:
         """Delete the expired batches of these partitions. Without `by_age`, only `retention.bytes` applies.
@@ -79,6 +77,7 @@ class Retention:
                 removed_count, needs_more = await self.step(partition, by_age=by_age)
             except KafkaError as error:
                 log.debug("%s could not be trimmed: %s", partition.name, error)
+                self.on_error(error)
                 if error.code in UNREACHABLE:
                     unreachable.add(master)
                 continue

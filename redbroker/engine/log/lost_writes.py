@@ -97,6 +97,10 @@ class LostWrites:
         """Return what this process has written to a partition, or None."""
         return self._partitions.get((topic_id, partition))
 
+    def list_topic_ids(self) -> list[UUID]:
+        """Return the topics that this process has written to."""
+        return list(dict.fromkeys(topic_id for topic_id, _ in self._partitions))
+
     def is_own_loss(self, topic_id: UUID, partition: int, epoch: int, offset: int) -> bool:
         """Return whether this object reports, or has reported, that `epoch` of a partition ends at `offset`."""
         written = self.get(topic_id, partition)

@@ -11,7 +11,7 @@
 -- RETURNS  taken now replication_id log_start last_stable written trimmed cleaned cleaned_written horizons time_at
 -- RETURNS  young waited_ms
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock leader_epoch high_watermark write_times
+-- USES     wrong_topic clock lease leader_epoch high_watermark write_times
 
 local id, log_start, log_end, written, trimmed, cleaned, cleaned_written, horizons, time_at, epoch, confirmed,
   stable, dirty_since =
@@ -19,11 +19,10 @@ local id, log_start, log_end, written, trimmed, cleaned, cleaned_written, horizo
     'horizons', 'time_at', 'epoch', 'confirmed', 'stable', 'dirty_since'))
 if id ~= topic_id then return wrong_topic(id) end
 local now = clock()
-local last_holder, lease_end = unpack(redis.call('HMGET', janitor, 'holder', 'until'))
-if last_holder and last_holder ~= holder and tonumber(lease_end) > now then return {0, now} end
+if not is_lease_free(janitor, holder, now) then return {0, now} end
 
 redis.call('UNLINK', compacted, compacted_times) -- first a removal: see allow_when_full.lua
-redis.call('HSET', janitor, 'holder', holder, 'until', string.format('%.0f', now + lease_ms))
+store_lease(janitor, holder, now + lease_ms)
 local confirmed_end = high_watermark(log_end, epoch, confirmed, replicas, watermark_epoch, watermark)
 local young_offset = lag_ms > 0 and first_young(state, now - lag_ms) or math.huge
 return {1, now, replication_id(replication_info()), tonumber(log_start),

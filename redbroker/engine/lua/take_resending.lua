@@ -1,18 +1,17 @@
 -- take_resending: takes the lease to resend the dead letters of a topic, unless another holder has it.
 --
 -- `wait_ms` is 0 if the lease is taken, and else the time until the other one ends. With `lease_ms` 0, the holder
--- releases its lease.
+-- releases its lease. It is stored as a string, which all versions read.
 --
 -- KEYS     resending
 -- ARGV     holder lease_ms:int
 -- RETURNS  wait_ms
--- USES     clock
+-- USES     clock lease
 
 local now = clock()
 local until_ms, last_holder = string.match(redis.call('GET', resending) or '', '^(%d+) (.*)$')
-if last_holder and last_holder ~= holder and tonumber(until_ms) > now then
-  return tonumber(until_ms) - now
-end
+local wait_ms = lease_wait_ms(holder, now, last_holder, until_ms)
+if wait_ms > 0 then return wait_ms end
 if lease_ms == 0 then
   redis.call('UNLINK', resending)
 else

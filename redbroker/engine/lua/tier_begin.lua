@@ -14,7 +14,7 @@
 -- ARGV     topic_id holder lease_ms:int replicas:int watermark_epoch:int watermark:int bytes_min:int wait_ms:int
 -- RETURNS  taken held replication_id copied copied_written ready
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock leader_epoch high_watermark allow_when_full discard_objects
+-- USES     wrong_topic clock lease leader_epoch high_watermark allow_when_full discard_objects
 
 local id, log_start, log_end, written, trimmed, epoch, confirmed, stable, copied, copied_written, copied_ms, copying =
   unpack(redis.call('HMGET', state, 'id', 'start', 'next', 'written', 'trimmed', 'epoch', 'confirmed', 'stable',
@@ -36,12 +36,11 @@ if tonumber(written) - tonumber(copied_written) < bytes_min and math.abs(now - t
   return {0, held}
 end
 
-local last_holder, lease_end = unpack(redis.call('HMGET', janitor, 'holder', 'until'))
-if last_holder and last_holder ~= holder and tonumber(lease_end) > now then return {0, held} end
+if not is_lease_free(janitor, holder, now) then return {0, held} end
 allow_when_full(state)
 if copying then
   redis.call('HDEL', state, 'copying')
   discard_object(waste, copying)
 end
-redis.call('HSET', janitor, 'holder', holder, 'until', string.format('%.0f', now + lease_ms))
+store_lease(janitor, holder, now + lease_ms)
 return {1, held, replication_id(replication_info()), tonumber(copied), tonumber(copied_written), ready}

@@ -20,7 +20,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, TypeVar
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.ticks import sleep_to_tick
+from redbroker.base.periodic import repeat
 from redbroker.base.types import split_into_chunks
 
 if TYPE_CHECKING:
@@ -63,9 +63,7 @@ class HeldUp:
 
     async def run(self) -> None:
         """Check every second what consumers wait for. Never returns."""
-        while True:
-            await sleep_to_tick(ROUND_S * random.uniform(0.8, 1.2))
-            await self.run_round()
+        await repeat("The check of waiting consumers", self.run_round, lambda: ROUND_S * random.uniform(0.8, 1.2))
 
     async def run_round(self) -> None:
         """Try to end the transactions for which readers or groups have waited for `WAIT_S`.

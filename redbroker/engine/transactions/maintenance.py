@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
-from redbroker.base.ticks import sleep_to_tick
+from redbroker.base.periodic import repeat
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.errors import STORAGE_ERRORS
 
@@ -68,16 +68,9 @@ class Maintenance:
 
     async def run(self) -> None:
         """Check the transactional ids that are due, every second. Never returns."""
-        probes = self._loop.create_task(self._outages.run())
         try:
-            while True:
-                await sleep_to_tick(ROUND_S * random.uniform(0.8, 1.2))
-                try:
-                    await self.run_round()
-                except KafkaError as error:
-                    log.debug("Transactions could not be maintained: %s", error)
+            await repeat("The check of transactions", self.run_round, lambda: ROUND_S * random.uniform(0.8, 1.2))
         finally:
-            probes.cancel()
             self._checks.cancel()
 
     async def run_round(self) -> None:

@@ -13,7 +13,7 @@ from collections import deque
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.ticks import sleep_to_tick
+from redbroker.base.periodic import repeat
 from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
 
 if TYPE_CHECKING:
@@ -49,10 +49,11 @@ class Outages:
 
     async def run(self) -> None:
         """Ask all masters for their time, again and again. Never returns."""
-        while True:
-            for address, reply in self._storage.each_master("TIME", fail_fast=True).items():
-                reply.add_done_callback(partial(self._receive, address))
-            await sleep_to_tick(self._probe_interval_s)
+        await repeat("The check for outages", self._probe, lambda: self._probe_interval_s, first_s=0)
+
+    def _probe(self) -> None:
+        for address, reply in self._storage.each_master("TIME", fail_fast=True).items():
+            reply.add_done_callback(partial(self._receive, address))
 
     @property
     def _probe_interval_s(self) -> float:

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.machines.group import Expire, GroupContext, Refresh, Step, Tick
+from redbroker.machines.group import Expire, GroupContext, Refresh, Step, Tick, TypedEvent
 from redbroker.machines.members import check_deadlines, find_member, find_static_member
 from redbroker.machines.reconciliation import JOIN, LEAVE_STATIC, STABLE, UNCHANGED_TIMEOUT
 from redbroker.machines.streams.assignor import Task, Tasks
@@ -34,12 +34,14 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True, slots=True)
-class StreamsHeartbeat:
+class StreamsHeartbeat(TypedEvent):
     """A heartbeat of a member. None and -1 mean unchanged. Returns `StreamsResponse`.
 
     `topology` is set if it joins. `owned`: the tasks that it runs now; it lists them by `subtopologies`, which may be
     without tasks. `shutdown` asks all members to stop.
     """
+
+    group_type = "streams"
 
     member_id: str
     member_epoch: int

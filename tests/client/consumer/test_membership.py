@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import os
 import signal
 import socket
 import subprocess
 from collections import Counter
 from collections.abc import AsyncIterator
-from dataclasses import replace
 from functools import partial
 from typing import Any
 from uuid import uuid4
@@ -409,8 +409,10 @@ class Coordinator:
         self._responses: asyncio.Queue[HeartbeatResponse | ErrorCode] = asyncio.Queue()
 
     def start(self, *, is_remote: bool = False, **config: Any) -> membership.Membership:
+        engine = copy.copy(self.engine)
+        engine.is_remote = is_remote
         member = membership.Membership(
-            replace(self.engine, is_remote=is_remote),
+            engine,
             ConsumerConfig(group_id="billing", **{"heartbeat_interval_ms": 500, **config}),
             ("orders",),
             "retry.*",

@@ -10,7 +10,7 @@ import pytest
 from redbroker.client.connection import Connection
 from redbroker.client.consumer import presence
 from redbroker.client.consumer.consumer import Consumer
-from redbroker.engine.groups import pauses
+from redbroker.engine import pauses
 from redbroker.engine.keys import GroupKeys
 from tests.support.servers import Server
 from tests.support.waiting import until

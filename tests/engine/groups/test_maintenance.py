@@ -64,7 +64,7 @@ async def worker(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> AsyncIterat
     monkeypatch.setattr(maintenance, "LONG_S", 60)
     async with engine_on(valkey, group_initial_rebalance_delay_ms=0, group_min_session_timeout_ms=100) as engine:
         await engine.workers.register("127.0.0.1", 19_092)
-        engine.groups.pauses.on_long_pause = lambda seconds: None
+        engine.pauses.on_long_pause = lambda seconds: None
         yield DirectWorker(engine, engine.settings)
 
 

@@ -28,6 +28,7 @@ MAY_BE_EVICTED = {
     r"\{.*\}:shares:.*:parked": ("parked_jobs.lua", "the jobs are then due after some minutes, and are parked again"),
     r"\{meta\}:own_rules": ("announce_rules.lua", "only shown by doctor; each process writes it again"),
     r"\{meta\}:demand(s|_totals)": ("exchange_demands.lua", "each worker writes them again at its next exchange"),
+    r"\{meta\}:maintainer.*": ("elect.lua", "another process may be elected, and two that maintain do no harm"),
     r"\{meta\}:lost": ("topics.py", "for earlier versions; this one also has `lost_until`"),
     r"\{deleted:\d+\}:producers": ("delete_partition.lua", "saves an old producer one retry in a new topic"),
     r"\{g:unused\}:offset_transactions": ("end_offsets.lua", "the group has no offsets that a late call could undo"),

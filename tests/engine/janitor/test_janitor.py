@@ -66,7 +66,9 @@ async def test_workers_share_the_partitions_and_take_over_from_each_other(valkey
     settings = Settings(storage_url=valkey.url, num_partitions=16)
     async with Engine.open(settings) as one, Engine.open(settings) as two, Engine.open(settings) as client:
         await one.topics.create("t")
-        assert len(await one.janitor.list_led_partitions()) == 16, "without workers, each process cleans all partitions"
+        assert len(await one.janitor.list_led_partitions()) == 16, (
+            "without workers, the elected one cleans all partitions"
+        )
         await one.workers.register("127.0.0.1", 1)
         await two.workers.register("127.0.0.1", 2)
         for engine in (one, two, client):

@@ -1,16 +1,15 @@
 -- renew_lease: renews the lease of a compaction. Returns false if its holder has lost it.
 --
--- Each compaction uses a new holder name, so the name is also the fencing token. A lease that has expired stays valid
--- until another holder takes it.
+-- Each compaction uses a new holder name, so the name is also the fencing token.
 --
 -- If the replication id has changed, earlier steps of the compaction may be missing on this master: the lease is
 -- lost.
 --
--- USES     clock leader_epoch
+-- USES     clock lease leader_epoch
 local function renew_lease(state, janitor, topic_id, holder, lease_ms, rid)
   if redis.call('HGET', state, 'id') ~= topic_id then return false end
   if redis.call('HGET', janitor, 'holder') ~= holder then return false end
   if replication_id(replication_info()) ~= rid then return false end
-  redis.call('HSET', janitor, 'until', string.format('%.0f', clock() + lease_ms))
+  store_lease(janitor, holder, clock() + lease_ms)
   return true
 end

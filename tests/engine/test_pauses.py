@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from redbroker.engine.groups.pauses import Pauses
+from redbroker.engine.pauses import Pauses
 from tests.support.virtual_redis import block_loop
 
 

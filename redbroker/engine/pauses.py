@@ -11,7 +11,7 @@ import math
 from collections import deque
 from collections.abc import Callable
 
-from redbroker.base.ticks import sleep_to_tick
+from redbroker.base.periodic import repeat
 
 CHECK_S = 0.25
 PAUSE_S_MIN = 0.35
@@ -36,9 +36,7 @@ class Pauses:
     async def run(self) -> None:
         """Look for a pause every `CHECK_S`. Never returns."""
         self._last_check_s = self._loop.time()
-        while True:
-            await sleep_to_tick(CHECK_S)
-            self.check()
+        await repeat("The check for pauses", self.check, CHECK_S)
 
     def check(self) -> None:
         """Record a pause of the event loop if the last check was too long ago. Call `on_long_pause` for a long one."""

@@ -1,0 +1,94 @@
+"""The role that looks after the data of all teams. Each worker has it; without workers, the elected process."""
+
+from __future__ import annotations
+
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from redbroker.base.periodic import repeat
+from redbroker.engine.janitor.cache_sweeper import CacheSweeper
+from redbroker.engine.janitor.janitor import Janitor
+from redbroker.engine.keys import MetaKeys
+from redbroker.engine.tier.tier import WorkerTier
+
+if TYPE_CHECKING:
+    from redbroker.engine import Engine
+    from redbroker.engine.lifetime import Task
+
+QUEUES_CHECK_S = 15.0
+SHORT_MEMORY_CHECK_S = 1.0
+LIMITED_MEMORY_CHECK_S = 5.0
+UNLIMITED_MEMORY_CHECK_S = 15.0
+
+
+class Maintaining:
+    """The parts of this role. Building them sends nothing to Redis, and starts no task."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self.janitor = Janitor(
+            storage=engine.storage,
+            log=engine.log,
+            shares=engine.shares,
+            get_other_groups=lambda: engine.reading.other_groups,
+            topics=engine.topics,
+            workers=engine.workers,
+            settings=engine.settings,
+            pressure=engine.pressure,
+        )
+        self.tier = WorkerTier(
+            storage=engine.storage,
+            keys=MetaKeys(engine.settings.key_prefix),
+            settings=engine.settings,
+            cluster_id=engine.cluster_id,
+            partitions=engine.log.partitions,
+            topics=engine.topics,
+            workers=engine.workers,
+            durability=engine.durability,
+            pressure=engine.pressure,
+            notifications=engine.notifications,
+            own_partitions=self.janitor.list_led_partitions,
+            trim=self.janitor.retention.run,
+        )
+        engine.lifetime.at_end(self.tier.close)
+
+    def list_tasks(self) -> list[Task]:
+        """Return the periodic tasks. A mere sender does not compact here: see `Candidate`."""
+        return [
+            self.janitor.trim_regularly,
+            self.janitor.trim_by_size_regularly,
+            self.janitor.compact_regularly if self._engine.reads else self._watch_memory,
+            self._engine.expiry.run,
+            self._watch_queues,
+        ]
+
+    @cached_property
+    def cache_sweeper(self) -> CacheSweeper:
+        """The sweeper of the engine's caches. Only a worker runs it."""
+        engine = self._engine
+        sweeper = CacheSweeper(engine.storage, engine.topics)
+        sweeper.add(
+            engine.log.partitions.forget_deleted, engine.reading.held_up.forget_deleted, engine.workers.forget_deleted
+        )
+        return sweeper
+
+    async def _watch_memory(self) -> None:
+        """Check the memory also while this sender is idle, because retention must hurry when it is short."""
+        await repeat("The check of the memory", self._engine.pressure.check, self._choose_memory_check_s)
+
+    def _choose_memory_check_s(self) -> float:
+        pressure = self._engine.pressure
+        if pressure.is_memory_short:
+            return SHORT_MEMORY_CHECK_S
+        return LIMITED_MEMORY_CHECK_S if pressure.shares else UNLIMITED_MEMORY_CHECK_S
+
+    async def _watch_queues(self) -> None:
+        """Remove the dead members of queues. Members watch each other, but the last one leaves no watcher."""
+        await repeat("The check of queues", self._check_queues, QUEUES_CHECK_S)
+
+    async def _check_queues(self) -> None:
+        engine = self._engine
+        if engine.workers.live():  # they coordinate all groups
+            return
+        if any(map(engine.topics.configs.find_queue_retention, engine.topics.all())):
+            await engine.reading.group_maintenance.check_share_groups()

@@ -1,0 +1,137 @@
+"""The role of a process that reads: groups, their offsets, and transactions, which can contain offsets."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import TYPE_CHECKING
+
+from redbroker.engine.groups.finished_repairs import delete_finished_repairs
+from redbroker.engine.groups.groups import Groups
+from redbroker.engine.groups.lag import Lags
+from redbroker.engine.groups.maintenance import Maintenance as GroupMaintenance
+from redbroker.engine.groups.offsets import Offsets
+from redbroker.engine.groups.pending_offsets import PendingOffsets
+from redbroker.engine.groups.presence import Presence
+from redbroker.engine.groups.renames import Renames
+from redbroker.engine.groups.share_offsets import ShareOffsets
+from redbroker.engine.janitor.other_groups import OtherGroups
+from redbroker.engine.redis.routing.presence import RedisPresenceLink
+from redbroker.engine.redis.storage import RedisStorage
+from redbroker.engine.shares.cancelled_jobs import CancelledJobs
+from redbroker.engine.shares.dead_letters import DeadLetters
+from redbroker.engine.storage_url import is_embedded
+from redbroker.engine.transactions.abandoned import Abandoned
+from redbroker.engine.transactions.held_up import HeldUp
+from redbroker.engine.transactions.maintenance import Maintenance as TransactionMaintenance
+from redbroker.engine.transactions.markers import Markers
+from redbroker.engine.transactions.members import abort_member_transactions
+from redbroker.engine.transactions.outages import Outages
+from redbroker.engine.transactions.transactions import Transactions
+from redbroker.engine.transactions.writes import TransactionalWrites
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping
+
+    from redbroker.base.types import TopicPartition
+    from redbroker.engine import Engine
+    from redbroker.engine.groups.offsets import Committed
+    from redbroker.engine.lifetime import Task
+
+
+class Reading:
+    """The parts of this role. Building them sends nothing to Redis, and starts no task."""
+
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
+        self._build_groups(engine)
+        self._build_transactions(engine)
+        self._build_member_watch(engine)
+        self.dead_letters = DeadLetters(engine.log, engine.topics, CancelledJobs(engine.results, engine.delayed))
+        engine.lifetime.at_end(self.dead_letters.close)
+
+    def list_tasks(self) -> list[Task]:
+        """Return the periodic tasks. They watch the timeouts of the groups and transactions that this process uses."""
+        return [
+            self.group_maintenance.run,
+            self._transaction_maintenance.run,
+            self._outages.run,
+            self.held_up.run,
+        ]
+
+    def _build_groups(self, engine: Engine) -> None:
+        self.groups = Groups(
+            storage=engine.storage,
+            notifications=engine.notifications,
+            settings=engine.settings,
+            durability=engine.durability,
+            topics=engine.topics,
+            shares=engine.shares,
+            pauses=engine.pauses,
+        )
+        engine.lifetime.at_end(self.groups.close)
+        self.offsets = Offsets(self.groups, engine.settings, engine.topics)
+        self.offsets.on_fetched = self._show_commits_to_loss_watch
+        self.groups.before_deleting_offsets = partial(delete_finished_repairs, engine.log, engine.topics, self.offsets)
+        self.renames = Renames(engine.storage, engine.settings.key_prefix, self.groups, self.offsets)
+        self.share_offsets = ShareOffsets(self.groups, engine.shares, engine.topics)
+        self.other_groups = OtherGroups(self.groups, self.offsets, engine.shares)
+        self.lags = Lags(
+            groups=self.groups,
+            offsets=self.offsets,
+            shares=engine.shares,
+            topics=engine.topics,
+            logs=engine.log,
+            status=engine.status,
+            renames=self.renames,
+        )
+
+    def _build_transactions(self, engine: Engine) -> None:
+        pending_offsets = PendingOffsets(self.groups, self.offsets, engine.settings)
+        markers = Markers(engine.storage, engine.log, pending_offsets, engine.topics, engine.settings)
+        self.transactions = Transactions(
+            storage=engine.storage,
+            settings=engine.settings,
+            durability=engine.durability,
+            markers=markers,
+            new_producer_id=engine.producer_ids.new_transactional,
+            expiry=engine.expiry,
+        )
+        engine.lifetime.at_end(self.transactions.close)
+        self.abandoned = Abandoned(engine.storage, engine.log, pending_offsets, self.transactions, markers)
+        self.transactional_writes = TransactionalWrites(engine.log, pending_offsets, self.transactions, self.abandoned)
+        self._outages = Outages(engine.storage, engine.workers.interval_multiplier)
+        self._transaction_maintenance = TransactionMaintenance(self.transactions, engine.workers, self._outages)
+        self.held_up = HeldUp(engine.log.partitions, self.offsets, self._transaction_maintenance, self.abandoned)
+
+    def _build_member_watch(self, engine: Engine) -> None:
+        """Build the parts that remove dead members: by their sessions, and by their connections."""
+        self.group_maintenance = GroupMaintenance(
+            self.groups,
+            self.offsets,
+            engine.workers,
+            engine.settings,
+            on_expired=partial(abort_member_transactions, self.transactions),
+        )
+        self.presence = Presence(
+            self.groups,
+            engine.shares,
+            engine.topics,
+            self.group_maintenance.expire,
+            is_embedded=is_embedded(engine.settings.storage_url),
+        )
+        engine.lifetime.at_end(self.presence.close)
+        self.presence_link: RedisPresenceLink | None = None
+        storage = engine.storage
+        if isinstance(storage, RedisStorage):
+            link = RedisPresenceLink(self.presence, storage.masters, storage.master_of, storage.target.access)
+            engine.lifetime.at_end(link.close)
+            self.presence_link = link
+
+    def _show_commits_to_loss_watch(self, commits: Mapping[TopicPartition, Committed]) -> None:
+        """Pass on the commits that have a leader epoch. They show how far a log has reached in it."""
+        log = self._engine.log
+        for name, commit in commits.items():
+            topic = self._engine.topics.get(name.topic)
+            if commit.leader_epoch > 0 and topic is not None and name.partition < topic.partitions:
+                partition = log.partitions.get(topic, name.partition)
+                log.loss_watch.note_commit(partition, commit.leader_epoch, commit.offset, commit.commit_ms)

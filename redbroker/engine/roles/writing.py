@@ -1,0 +1,172 @@
+"""The role that every process has: metadata, the log, and what senders of jobs need."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, cast
+
+from redbroker.engine import Engine
+from redbroker.engine.audit.changes import Changes
+from redbroker.engine.audit.stored_audit import StoredAudit
+from redbroker.engine.health.expiry import Expiry
+from redbroker.engine.health.pressure import Pressure
+from redbroker.engine.health.status import ClusterStatus
+from redbroker.engine.keys import MetaKeys, SecurityKeys
+from redbroker.engine.log.log import Log
+from redbroker.engine.log.lost_writes import LostWrites
+from redbroker.engine.metadata.durability import Durability
+from redbroker.engine.metadata.own_rules import OwnRules
+from redbroker.engine.metadata.producer_ids import ProducerIds
+from redbroker.engine.metadata.security import Security
+from redbroker.engine.metadata.topics import Topics
+from redbroker.engine.metadata.workers import Workers
+from redbroker.engine.pauses import Pauses
+from redbroker.engine.redis.neighbours import Evictable
+from redbroker.engine.shares.activity import Activity
+from redbroker.engine.shares.delayed import Delayed
+from redbroker.engine.shares.deliveries import Deliveries
+from redbroker.engine.shares.job_sets import JobSets
+from redbroker.engine.shares.limits import Limits
+from redbroker.engine.shares.results import Results
+from redbroker.engine.shares.schedules import Schedules
+from redbroker.engine.shares.shares import Shares
+from redbroker.engine.tier.relay import RelayedTier
+
+if TYPE_CHECKING:
+    from redbroker.engine.lifetime import Lifetime, Task
+    from redbroker.engine.metadata.topic import Topic
+    from redbroker.engine.notifications import Notifications
+    from redbroker.engine.redis.storage import RedisStorage
+    from redbroker.engine.storage import Storage
+    from redbroker.settings.config import Settings
+
+
+def list_tasks(engine: Engine) -> list[Task]:
+    """Return the periodic tasks. Those that depend on the kind of Redis are in `open_engine`."""
+    return [
+        engine.topics.run,
+        engine.workers.run,
+        engine.pressure.run,
+        engine.lost_writes.run,
+        engine.pauses.run,
+        engine.expiry.reschedule_regularly,
+    ]
+
+
+def build_engine(
+    settings: Settings,
+    storage: Storage,
+    notifications: Notifications,
+    durability: Durability,
+    lifetime: Lifetime,
+    tier_problem: Callable[[], str | None] | None,
+) -> Engine:
+    """Build an engine with the parts of this role. That sends nothing to Redis, and starts no task."""
+    keys = MetaKeys(settings.key_prefix)
+    # Use a copy, because `Configs` later overwrites settings with the values that are stored for the whole cluster.
+    settings = settings.model_copy(update={})
+
+    # The topics and the log need each other. These two functions look up `log` only when they are called.
+    async def open_partitions(topic: Topic, first_partition: int) -> None:
+        await log.open_partitions(topic, first_partition)
+
+    async def drop_partitions(topic: Topic) -> None:
+        await log.drop_partitions(topic)
+
+    changes = Changes(storage, keys, settings)
+    security = Security(
+        storage=storage,
+        keys=SecurityKeys(settings.key_prefix),
+        meta_keys=keys,
+        settings=settings,
+        durability=durability,
+        changes=changes,
+    )
+    topics = Topics(
+        storage=storage,
+        keys=keys,
+        settings=settings,
+        durability=durability,
+        changes=changes,
+        open_partitions=open_partitions,
+        drop_partitions=drop_partitions,
+        tier_problem=tier_problem or (lambda: workers.tier_problem()),
+    )
+    pressure = Pressure(storage, settings)
+    log = Log(
+        storage,
+        notifications,
+        settings,
+        copies=durability.required_copies,
+        choice=durability.format_copies_advice,
+        exists=topics.exists,
+        pressure=pressure,
+    )
+    lifetime.at_end(log.close)
+    expiry = Expiry(storage, pressure, settings.key_prefix)
+    log.partitions.track_expiry = expiry.track_expiry
+    workers = Workers(storage, keys, settings, on_gone=log.note_worker_gone)
+    workers.losses = lambda: topics.losses
+    workers.on_removed = topics.maybe_lost
+    topics.interval_multiplier = workers.interval_multiplier
+    changes.interval_multiplier = workers.interval_multiplier
+    security.interval_multiplier = workers.interval_multiplier
+    pressure.count_workers = lambda: len(workers.live())
+    shares = Shares(storage, log, notifications, settings, durability.required_copies)
+    shares.is_paused = topics.configs.is_paused
+    shares.format_copies_advice = durability.format_copies_advice
+    status = ClusterStatus(storage, settings)
+    evictable = Evictable(cast("RedisStorage", storage), topics, status, settings.key_prefix)
+    pressure.measure = evictable.estimate_bytes
+    relayed_tier = RelayedTier(storage, settings, workers, notifications)
+    log.partitions.tier = relayed_tier
+    lifetime.at_end(relayed_tier.close)
+    delayed = Delayed(shares, pressure)
+    results = Results(
+        storage=storage,
+        notifications=notifications,
+        settings=settings,
+        durability=durability,
+        find_topic=topics.get,
+        expiry=expiry,
+        deliveries=Deliveries(shares, delayed, topics.find),
+    )
+    lost_writes = LostWrites(topics, log, log.get_master, asks_masters=True)
+    log.loss_watch.is_own_loss = lost_writes.is_own_loss
+    topics.on_vanished = partial(_report_vanished_topic, log, lost_writes)
+    engine = Engine(
+        settings=settings,
+        lifetime=lifetime,
+        storage=storage,
+        notifications=notifications,
+        topics=topics,
+        log=log,
+        lost_writes=lost_writes,
+        workers=workers,
+        security=security,
+        changes=changes,
+        stored_audit=StoredAudit(storage, SecurityKeys(settings.key_prefix)),
+        durability=durability,
+        shares=shares,
+        activity=Activity(storage, pressure, settings.key_prefix),
+        limits=Limits(shares, log, expiry.track_expiry),
+        delayed=delayed,
+        schedules=Schedules(shares, pressure),
+        job_sets=JobSets(shares, pressure),
+        results=results,
+        status=status,
+        pressure=pressure,
+        expiry=expiry,
+        pauses=Pauses(),
+        producer_ids=ProducerIds(),
+        own_rules=OwnRules(storage, keys, topics.configs, lifetime),
+    )
+    shares.on_dead = lambda share, ranges: engine.dead_letters.copy(share, ranges)
+    return engine
+
+
+def _report_vanished_topic(log: Log, lost_writes: LostWrites, topic: Topic) -> None:
+    """Report the records of a topic that Redis has lost: to operators, and to this process if it has sent some."""
+    log.loss_watch.note_vanished(log.partitions.list_used(topic))
+    lost_writes.note_vanished(topic)
