@@ -24,7 +24,6 @@ from redbroker.app.calls.threads import install_context_executor
 from redbroker.app.declarations.name_collisions import check_names
 from redbroker.app.declarations.result_keys import check_result_keys
 from redbroker.app.declarations.typed_topic import DRAIN_S
-from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
 from redbroker.app.hosting.disabled_loggers import enable_own_loggers
 from redbroker.app.hosting.restarts import RestartableRunner, wait_for_positions
 from redbroker.app.hosting.service_counters import ServiceCounters
@@ -372,11 +371,8 @@ class Instance:
             self._check_result_keys()
             for queue in declared.queues.values():
                 await wait_for(queue.begin)
-            subscribed = []
-            for subscription in declared.subscriptions:
-                subscribed += [(subscription.topic.name, group) for group in subscription.group_names]
-            with contextlib.suppress(KafkaError):  # no reason to stop: the check only logs warnings
-                await warn_of_orphaned_retries(self.connection.engine, subscribed)
+            if declared.subscriptions:
+                await self._check_retry_topics()
             self.on_prepared()
         sender.late_start = None
 
@@ -480,6 +476,7 @@ class Instance:
         """
         if self._declared.subscriptions:
             import_module("redbroker.app.handlers.runner")
+            import_module("redbroker.app.handlers.orphaned_retries")
             if not is_kafka(self.connection.settings.storage_url):
                 import_module("re2")  # the engine finds the retry topics of each handler with a pattern
         if self._workers:
@@ -512,6 +509,16 @@ class Instance:
             target = topics.get(subscription.options["to"] or "")
             if target is not None:
                 check_result_keys(source, target)
+
+    async def _check_retry_topics(self) -> None:
+        """Warn of records in the retry topics of the subscribed topics that no service reads."""
+        from redbroker.app.handlers.orphaned_retries import warn_of_orphaned_retries
+
+        subscribed = []
+        for subscription in self._declared.subscriptions:
+            subscribed += [(subscription.topic.name, group) for group in subscription.group_names]
+        with contextlib.suppress(KafkaError):  # no reason to stop: the check only logs warnings
+            await warn_of_orphaned_retries(self.connection.engine, subscribed)
 
     async def _create_topics(self, *, only_sends: bool = False) -> None:
         """Create the topics of the app and its streams that are missing, and the share groups of its queues.
