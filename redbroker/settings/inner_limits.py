@@ -125,7 +125,8 @@ class InnerLimits:
     janitor_lease_ms: int = field(
         10_000,
         ge=200,
-        description="If a compacting worker stops responding for this long, another worker restarts its compaction.",
+        description="If a compacting worker stops responding for this long, another worker restarts its compaction."
+        " Without workers, another process then takes over the maintenance; from a sender after three times as long.",
     )
     memory_check_ms: int = field(
         500,
