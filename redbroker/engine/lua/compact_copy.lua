@@ -8,7 +8,7 @@
 -- KEYS     log state janitor compacted
 -- ARGV     topic_id holder lease_ms:int rid after through entries_max:int bytes_max:int
 -- RETURNS  held last_id bytes written
--- USES     renew_lease copy_tail
+-- USES     lease copy_tail
 
 if not renew_lease(state, janitor, topic_id, holder, lease_ms, rid) then return {0} end
 if stream_end(compacted) ~= after then return {0} end

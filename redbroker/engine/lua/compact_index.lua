@@ -4,7 +4,7 @@
 -- ARGV     topic_id holder lease_ms:int rid
 -- REST     score entry
 -- RETURNS  held
--- USES     renew_lease
+-- USES     lease
 
 if not renew_lease(state, janitor, topic_id, holder, lease_ms, rid) then return 0 end
 redis.call('ZADD', compacted_times, unpack(ARGV, REST))

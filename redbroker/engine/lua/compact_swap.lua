@@ -24,7 +24,7 @@
 -- ARGV     topic_id holder lease_ms:int rid after indexed:int entries_max:int bytes_max:int
 -- ARGV     cleaned cleaned_written base:int time_at lost_time:int tombstones horizons ends_wait:int
 -- RETURNS  outcome last_id
--- USES     clock allow_when_full renew_lease copy_tail trim_to
+-- USES     clock allow_when_full lease copy_tail trim_to
 
 allow_when_full(janitor)
 if not renew_lease(state, janitor, topic_id, holder, lease_ms, rid) then return {'lost', after} end

@@ -7,7 +7,7 @@
 -- ARGV     topic_id holder lease_ms:int rid after
 -- REST     id batch
 -- RETURNS  held
--- USES     renew_lease copy_tail
+-- USES     lease copy_tail
 
 if not renew_lease(state, janitor, topic_id, holder, lease_ms, rid) then return 0 end
 if #ARGV >= REST then

@@ -8,7 +8,7 @@
 -- KEYS     state janitor objects
 -- ARGV     topic_id holder lease_ms:int rid name first:int last:int written rest:int
 -- RETURNS  recorded
--- USES     clock renew_lease allow_when_full
+-- USES     clock lease allow_when_full
 
 allow_when_full(state)
 if not renew_lease(state, janitor, topic_id, holder, lease_ms, rid) then return 0 end

@@ -5,7 +5,7 @@
 -- KEYS     state janitor
 -- ARGV     topic_id holder lease_ms:int rid name
 -- RETURNS  held
--- USES     renew_lease allow_when_full
+-- USES     lease allow_when_full
 
 allow_when_full(state)
 if not renew_lease(state, janitor, topic_id, holder, lease_ms, rid) then return 0 end

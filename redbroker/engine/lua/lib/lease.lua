@@ -1,6 +1,8 @@
 -- lease: lets one holder do something until a time, by the clock of Redis.
 --
 -- A lease is a hash with `holder` and `until`. It stays with its holder after that time, until another one takes it.
+--
+-- USES     clock leader_epoch
 
 -- Returns for how many ms `holder` must wait for a lease with these stored values, or 0 if it may take it.
 local function lease_wait_ms(holder, now, last_holder, lease_end)
@@ -15,4 +17,18 @@ end
 -- Takes or renews a lease. More fields and their values can follow.
 local function store_lease(lease, holder, lease_end, ...)
   redis.call('HSET', lease, 'holder', holder, 'until', string.format('%.0f', lease_end), ...)
+end
+
+-- Renews the lease on a partition. Returns false if its holder has lost it.
+--
+-- Each compaction uses a new holder name, so the name is also the fencing token.
+--
+-- If the replication id has changed, earlier steps of the compaction may be missing on this master: the lease is
+-- lost.
+local function renew_lease(state, janitor, topic_id, holder, lease_ms, rid)
+  if redis.call('HGET', state, 'id') ~= topic_id then return false end
+  if redis.call('HGET', janitor, 'holder') ~= holder then return false end
+  if replication_id(replication_info()) ~= rid then return false end
+  store_lease(janitor, holder, clock() + lease_ms)
+  return true
 end
