@@ -45,7 +45,12 @@ if everything == 1 then
   end
   return entries
 end
-for i = REST, #ARGV do
-  entries[#entries + 1] = pending[ARGV[i]] or redis.call('HGET', offsets, ARGV[i])
+local FIELDS_AT_ONCE = 1000 -- `unpack` has a limit
+for first = REST, #ARGV, FIELDS_AT_ONCE do
+  local partitions = {unpack(ARGV, first, math.min(first + FIELDS_AT_ONCE - 1, #ARGV))}
+  local stored_entries = redis.call('HMGET', offsets, unpack(partitions))
+  for i, partition in ipairs(partitions) do
+    entries[#entries + 1] = pending[partition] or stored_entries[i]
+  end
 end
 return entries

@@ -69,6 +69,16 @@ async def test_an_unknown_group_or_partition_has_no_offset_and_no_error(engine: 
     assert [each.offset for each in found.values()] == [-1, 42, -1]
 
 
+async def test_a_fetch_needs_no_command_for_each_partition(engine: Engine, valkey: Server) -> None:
+    indexes = (0, 999, 1_000, 8_999)
+    await engine.offsets.commit("g", [Commit("orders", index, index) for index in indexes])
+    earlier_count = int(valkey.info("total_commands_processed"))
+    commits = await engine.offsets.fetch("g", [TopicPartition("orders", index) for index in range(9_000)])
+    assert int(valkey.info("total_commands_processed")) - earlier_count < 900  # the engine sends others meanwhile
+    offsets = {partition.partition: commit.offset for partition, commit in commits.items() if commit != NO_COMMIT}
+    assert offsets == {index: index for index in indexes}
+
+
 async def test_all_offsets_of_a_group_are_sorted(engine: Engine) -> None:
     commits = [Commit(topic, number, number) for topic in ("b.x", "a") for number in (10, 2)]
     await engine.offsets.commit("g", commits)
