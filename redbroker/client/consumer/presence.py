@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat_after
 from redbroker.base.ticks import sleep_to_tick
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.machines.presence import GRACE_S, Sighting, Suspects, observe
@@ -37,7 +38,7 @@ class MemberPresence:
     """The presence of one member.
 
     on_return         is called when the member was absent for so long that others may have taken its work
-    on_group_change   is called when a check shows that members have joined or left
+    on_group_change   is called when a check shows that members have joined or left; on Redis, that can be late
     """
 
     def __init__(self, engine: ClientEngine, group: str, member_id: str, *, lone_check_s: float = LONE_CHECK_S) -> None:
@@ -79,12 +80,20 @@ class MemberPresence:
         if link is None:
             await asyncio.Event().wait()
             return
+        delay_s = 0.0
+
+        async def check() -> None:
+            nonlocal delay_s
+            delay_s = 0.0  # for the round after a fault
+            delay_s = await self._check_and_take_over(link)
+
+        async def wait() -> None:
+            await self._wakeup.wait(sleep_to_tick(delay_s))
+
         holding = asyncio.create_task(link.hold(self._group, self._member_id, self._note_connection))
         try:
             await self._has_joined.wait()
-            while True:
-                delay_s = await self._check_and_take_over(link)
-                await self._wakeup.wait(sleep_to_tick(delay_s))
+            await repeat_after(f"The check of the members of group {self._group!r}", check, wait)
         finally:
             await cancel_and_wait(holding)
 

@@ -10,12 +10,12 @@ import contextlib
 import logging
 import secrets
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import KafkaError
 from redbroker.engine.keys import GroupKeys
-from redbroker.machines.presence import Sighting
+from redbroker.machines.presence import SUSPECTS_MAX, Sighting
 from redbroker.machines.share_group import ShareGroup
 
 if TYPE_CHECKING:
@@ -33,6 +33,13 @@ def create_holder(*, is_subscriber: bool) -> str:
     """Return a new name for a connection: one that subscribes in Redis, or one of a client to a worker."""
     kind = "=" if is_subscriber else "+"
     return kind + secrets.token_hex(6)
+
+
+class Probe(NamedTuple):
+    """The era of a group, and members that may be absent. The era is empty if the caller's connection is closed."""
+
+    era: str
+    suspect_ids: tuple[str, ...] = ()
 
 
 class Presence:
@@ -72,6 +79,15 @@ class Presence:
             era=era.decode(),
             absent_ids=tuple(absent_id.decode() for absent_id in absent_ids),
         )
+
+    async def probe(self, group: str, member_id: str, holder: str, member_count: int) -> Probe:
+        """Look at a group for the `member_count` members of the connection `holder`, and store nothing.
+
+        `member_id` is one of these members.
+        """
+        reply = await self._run("probe", group, member_id=member_id, holder=holder, member_count=member_count)
+        era, *suspect_ids = reply
+        return Probe(era.decode(), tuple(suspect_id.decode() for suspect_id in suspect_ids[:SUSPECTS_MAX]))
 
     async def remove_gone(self, group: str, era: str, member_ids: Sequence[str]) -> None:
         """Let the sessions, permits and locks of these members expire now, if they are still absent in this era."""
@@ -116,13 +132,14 @@ class Presence:
         member_id: str = "",
         holder: str = "",
         era: str = "",
+        member_count: int = 1,
         other_ids: Sequence[str] = (),
     ) -> Awaitable[Any]:
         """Run one action of presence.lua."""
         keys = GroupKeys(self._shares.prefix, group)
         script_keys = (keys.presence, keys.head, keys.sessions, keys.beats, keys.limits)
         channels = self.get_channel(group, member_id="")
-        args = (action, channels, member_id, holder, era, int(self._is_embedded), *other_ids)
+        args = (action, channels, member_id, holder, era, int(self._is_embedded), member_count, *other_ids)
         return self._groups.run(group, "presence", script_keys, args)
 
     async def close(self) -> None:

@@ -12,13 +12,16 @@
 --   check     The member is present with `holder`, which is empty if it has no connection. The reply has: is_present,
 --             has_peers, the epoch of the group, the era, and the absent members. It looks at the `other_id`s and at a
 --             random sample, so a call costs the same in a large group, where more members check
+--   probe     Shows the `member_count` members of the connection `holder` whether they need a check. It looks at as
+--             many entries as their checks would, but tests each connection once, and writes nothing. The reply has
+--             the era, which is empty if `holder` has closed, and the members that may be absent
 --   expire    Ends the sessions and permits of the `other_id`s that are still absent in `known_era`, and returns their
 --             ids. Their entries stay until the caller has done the rest, so another one can repeat it
 --   close     The client has closed the connection `holder`
 --   forget    Deletes the entry of the member
 --
 -- KEYS     presence head sessions beats limits
--- ARGV     action channels member_id holder known_era is_embedded:int
+-- ARGV     action channels member_id holder known_era is_embedded:int member_count:int
 -- REST     other_id
 -- RETURNS  value...
 -- USES     clock allow_when_full
@@ -28,9 +31,24 @@ local SAMPLE_SIZE = 8
 local FORGOTTEN_MS = 120000 -- an entry without a session and without a check for so long is deleted
 local NOT_PRESENT = {0, 0, 0, ''}
 
+-- Returns the era, the holder and the time in an entry; nil for any other value.
+local function split_entry(entry)
+  return string.match(entry or '', '^(%S+) (%S+) (%d+)')
+end
+
+-- Returns random fields of the hash with their values. One of them can be `ERA`.
+local function sample_entries()
+  local sample = redis.call('HRANDFIELD', presence, SAMPLE_SIZE * member_count, 'WITHVALUES')
+  local entries = {}
+  for i = 1, #sample, 2 do
+    entries[sample[i]] = sample[i + 1]
+  end
+  return entries
+end
+
 -- Returns the era, the holder and the time of a member's entry; nil if it has none.
 local function read_entry(id)
-  return string.match(redis.call('HGET', presence, id) or '', '^(%S+) (%S+) (%d+)')
+  return split_entry(redis.call('HGET', presence, id))
 end
 
 -- Deletes the entry of a member, and with the last one the hash.
@@ -39,11 +57,12 @@ local function delete_entry(id)
   if redis.call('HLEN', presence) == 1 then redis.call('HDEL', presence, ERA) end
 end
 
--- Returns how many connections have subscribed to a member's channel. Not every Redis user may run PUBSUB, so this
--- publishes an empty message.
-local function count_subscribers(id)
+-- Returns whether the connection of a member has closed. Not every Redis user may run PUBSUB, so this counts the
+-- subscribers with an empty message.
+local function has_closed(id, entry_holder)
+  if string.sub(entry_holder, 1, 1) ~= SUBSCRIBER then return entry_holder == CLOSED end
   local channel = channels .. id
-  return redis.call('SPUBLISH', channel, '')
+  return redis.call('SPUBLISH', channel, '') == 0
 end
 
 -- Returns the run id of this server. It is empty if scripts may not read it, and for the embedded server: that dies
@@ -62,24 +81,21 @@ local function read_era(run_id)
 end
 
 -- Returns whether a member has checked in this era, and its connection has closed since.
-local function is_absent(id, era)
-  local entry_era, entry_holder = read_entry(id)
-  if entry_era ~= era then return false end
-  if entry_holder == CLOSED then return true end
-  return string.sub(entry_holder, 1, 1) == SUBSCRIBER and count_subscribers(id) == 0
+local function is_absent(id, entry, era)
+  local entry_era, entry_holder = split_entry(entry)
+  return entry_era == era and has_closed(id, entry_holder)
 end
 
 -- Deletes the entry of a member that has ended by its timeout. One that has just left may still finish its jobs.
-local function delete_if_old(id, now)
-  local _, _, checked_ms = read_entry(id)
+local function delete_if_old(id, entry, now)
+  local _, _, checked_ms = split_entry(entry)
   local is_old = checked_ms and tonumber(checked_ms) + FORGOTTEN_MS < now
   if is_old and redis.call('HEXISTS', sessions, id) == 0 then delete_entry(id) end
 end
 
 local function check()
   local _, old_holder = read_entry(member_id)
-  local is_present = holder ~= ''
-  if string.sub(holder, 1, 1) == SUBSCRIBER then is_present = count_subscribers(member_id) > 0 end
+  local is_present = holder ~= '' and not has_closed(member_id, holder)
   if not old_holder and not (is_present and redis.call('HEXISTS', sessions, member_id) == 1) then return NOT_PRESENT end
 
   local run_id = read_run_id()
@@ -98,18 +114,38 @@ local function check()
 
   local has_peers = redis.call('HLEN', presence) > 2 or redis.call('HLEN', sessions) > 1
   local reply = {1, has_peers and 1 or 0, tonumber(redis.call('HGET', head, 'epoch') or 0), era}
+  local entries = sample_entries()
   local other_ids = {unpack(ARGV, REST)}
-  for _, id in ipairs(redis.call('HRANDFIELD', presence, SAMPLE_SIZE)) do
+  for id in pairs(entries) do
     other_ids[#other_ids + 1] = id
   end
   local is_done = {[ERA] = true, [member_id] = true}
   for _, id in ipairs(other_ids) do
-    if not is_done[id] and is_absent(id, era) then
-      reply[#reply + 1] = id
-    elseif not is_done[id] then
-      delete_if_old(id, now)
+    if not is_done[id] then
+      local entry = entries[id] or redis.call('HGET', presence, id)
+      if is_absent(id, entry, era) then
+        reply[#reply + 1] = id
+      else
+        delete_if_old(id, entry, now)
+      end
     end
     is_done[id] = true
+  end
+  return reply
+end
+
+local function probe()
+  if has_closed(member_id, holder) then return {''} end
+  local entries = sample_entries()
+  local era = entries[ERA] or redis.call('HGET', presence, ERA) or ''
+  local reply = {era}
+  local is_closed = {[holder] = false} -- by holder
+  for id, entry in pairs(entries) do
+    local entry_era, entry_holder = split_entry(entry)
+    if entry_era == era then
+      if is_closed[entry_holder] == nil then is_closed[entry_holder] = has_closed(id, entry_holder) end
+      if is_closed[entry_holder] then reply[#reply + 1] = id end
+    end
   end
   return reply
 end
@@ -130,7 +166,7 @@ local function expire_absent()
   if read_era(read_run_id()) ~= known_era then return gone_ids end
   for i = REST, #ARGV do
     local id = ARGV[i]
-    if is_absent(id, known_era) then
+    if is_absent(id, redis.call('HGET', presence, id), known_era) then
       gone_ids[#gone_ids + 1] = id
       redis.call('ZADD', beats, 'XX', clock() - 0.5, id) -- with a fraction, expired_members.lua does not renew it
       drop_permits(id)
@@ -139,6 +175,7 @@ local function expire_absent()
   return gone_ids
 end
 
+if action == 'probe' then return probe() end
 allow_when_full(head) -- the work of a dead member must continue, so that it leaves Redis
 if action == 'check' then return check() end
 if action == 'expire' then return expire_absent() end

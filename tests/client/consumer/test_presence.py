@@ -55,6 +55,7 @@ async def test_a_member_confirms_its_session_after_its_event_loop_was_blocked(
 
 async def test_a_lone_member_polls_for_nothing(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(presence, "CHECK_S", 0.01)
+    monkeypatch.setattr("redbroker.engine.redis.routing.presence.RENEW_S", 0)  # a probe would leave no trace
     async with Connection(valkey.url) as connection:
         await connection.engine.topics.ensure("orders", partitions=1)
         async with Consumer("orders", storage=connection, group_id="billing") as consumer:
