@@ -2,6 +2,8 @@
 
 A `KafkaError` is expected, because Redis or a broker can be away, which its connection logs. Any other error is a
 fault, and is logged with its traceback.
+
+This is not for work whose error must end its runner, command or process, such as the renewal of a job's lock.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.ticks import shorten_to_tick
 from redbroker.base.timeouts import wait_for_event
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("redbroker.client.periodic")  # programs set the level of the SDK with `redbroker.client`
 
 FAULT_DELAY_S = 1.0
 """The delay after a fault, so that a round which always fails cannot keep the event loop busy."""
@@ -64,12 +66,24 @@ async def repeat(
 
 async def repeat_after(name: str, work: Work, wait: Callable[[], Awaitable[object]]) -> NoReturn:
     """Call `wait` and then `work`, again and again, until the task is cancelled. For work without a plain interval."""
+
+    async def wait_and_work() -> None:
+        await wait()
+        await _run_round(name, work)
+
+    await keep_running(name, wait_and_work)
+
+
+async def keep_running(name: str, step: Callable[[], Awaitable[object]]) -> NoReturn:
+    """Await `step` again and again, until the task is cancelled. For work that waits by itself.
+
+    Each error counts as a fault, also a `KafkaError`: the step may have raised it before its wait.
+    """
     loop = asyncio.get_running_loop()
     logged_s = -math.inf
     while True:
         try:
-            await wait()
-            await _run_round(name, work)
+            await step()
         except Exception:
             if loop.time() - logged_s >= REMINDER_S:
                 logged_s = loop.time()
