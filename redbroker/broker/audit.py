@@ -34,6 +34,7 @@ from typing import TYPE_CHECKING, Any
 import orjson
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import keep_running
 from redbroker.engine.audit.stored_audit import VALUE_CHARACTERS_MAX, Line, Part, StoredAudit
 from redbroker.metrics import Text, format_labels
 from redbroker.security.changes import describe_change
@@ -160,7 +161,8 @@ class Audit:
         Commands and apps use Redis directly, so no worker sees their changes. They leave a note in Redis for each
         change instead. All workers run this loop, and each note is logged by the worker that takes it first.
         """
-        while True:
+
+        async def log_and_wait() -> None:
             try:
                 while changes := await engine.security.take_changes():
                     await self._write_command_changes(map(parse_security_change, changes), Part.SECURITY)
@@ -170,6 +172,8 @@ class Audit:
                 await asyncio.sleep(FOLD_S)
             else:
                 await engine.changes.wait()
+
+        await keep_running("The audit of commands", log_and_wait)
 
     async def _write_command_changes(self, lines: Iterable[Line], part: Part) -> None:
         """Log the changes of commands and apps, and send these lines to the stored audit log without delay.

@@ -26,6 +26,7 @@ import anyio
 
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.folded_log import RateLimitedLog
+from redbroker.base.periodic import repeat_after
 from redbroker.broker.logins.login import Login
 from redbroker.broker.session import Session
 from redbroker.engine.keys import MetaKeys
@@ -237,15 +238,14 @@ class Quotas:
 
     async def run(self) -> None:
         """While quotas are set, share them with the other workers. Never returns."""
-        while True:
-            if not self.active:
-                self._activated = anyio.Event()
-                await self._activated.wait()
-            await anyio.sleep(self._exchange_interval_s)
-            try:
-                await self._share_quotas()
-            except KafkaError as error:
-                log.debug("The quotas are not shared anew. The workers keep their parts: %s", error)
+        await repeat_after("The sharing of quotas", self._share_quotas, self._wait_for_exchange)
+
+    async def _wait_for_exchange(self) -> None:
+        """Wait until quotas are set, and then for one interval."""
+        if not self.active:
+            self._activated = anyio.Event()
+            await self._activated.wait()
+        await anyio.sleep(self._exchange_interval_s)
 
     async def _share_quotas(self) -> None:
         """Divide each quota anew among the workers, by how much their clients demand.

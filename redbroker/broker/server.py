@@ -17,12 +17,13 @@ import contextlib
 import functools
 import logging
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 import anyio
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat_after
 from redbroker.base.ports import is_ipv6_wildcard, open_port
 from redbroker.broker.authorizer import create_authorizer
 from redbroker.broker.connections.connection import ClientConnection
@@ -73,6 +74,7 @@ class Server:
         self._console = console
         self.settings = settings
         self.listeners = load_checked_listeners(settings)
+        self._has_logins = any(listener.requires_login for listener in self.listeners)
         fetch_sessions = FetchSessions(settings.fetch_sessions_max)
         self.broker = Broker(engine, settings, fetch_sessions, create_authorizer(engine, settings))
         self.metrics = self.broker.metrics
@@ -133,25 +135,13 @@ class Server:
             self._open_http_port()
             await wait_for_storage(self.settings, self.engine.security.load)
             await wait_for_storage(self.settings, self.engine.tier.open)
-            has_logins = any(listener.requires_login for listener in self.listeners)
-            if has_logins:
+            if self._has_logins:
                 await self.broker.logins.start()
             await self._listen()
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self._check_connections)
-                tasks.start_soon(self.engine.security.run)
-                tasks.start_soon(self.engine.tier.run)
-                tasks.start_soon(self.engine.cache_sweeper.run)
-                tasks.start_soon(self.broker.audit.store)
-                tasks.start_soon(self.broker.audit.log_command_changes, self.engine)
-                tasks.start_soon(self.broker.quotas.run)
-                tasks.start_soon(self.broker.traffic.run)
-                if has_logins:
-                    tasks.start_soon(self.broker.logins.run)
-                if self.certificates is not None:
-                    tasks.start_soon(self.certificates.run)
+                for task in self._list_tasks():
+                    tasks.start_soon(task)
                 if self.http is not None:
-                    tasks.start_soon(self.http.serve_on_port)
                     await self.http.listening.wait()
                 self.ready.set()
                 await self._drained.wait()
@@ -160,6 +150,29 @@ class Server:
                 tasks.cancel_scope.cancel()
         finally:
             self._close()
+
+    def _list_tasks(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
+        """Return what a worker runs in the background, besides the roles of its engine.
+
+        If one of them raises, the worker stops. Periodic work raises only if a restart is needed.
+        """
+        tasks: list[Callable[[], Coroutine[Any, Any, None]]] = [
+            self._check_connections,
+            self.engine.security.run,
+            self.engine.tier.run,
+            self.engine.cache_sweeper.run,
+            self.broker.audit.store,
+            functools.partial(self.broker.audit.log_command_changes, self.engine),
+            self.broker.quotas.run,
+            self.broker.traffic.run,
+        ]
+        if self._has_logins:
+            tasks.append(self.broker.logins.run)
+        if self.certificates is not None:
+            tasks.append(self.certificates.run)
+        if self.http is not None:
+            tasks.append(self.http.serve_on_port)
+        return tasks
 
     async def drain(self) -> None:
         """Stop the worker gracefully. Return when all responses are sent or `drain_ms` is over.
@@ -367,13 +380,18 @@ class Server:
     async def _check_connections(self) -> None:
         """Regularly measure the lag of the event loop, and close the connections that time out. Never returns."""
         loop = asyncio.get_running_loop()
-        while True:
+
+        async def sleep_and_measure_lag() -> None:
             expected_wake_s = loop.time() + CHECK_INTERVAL_S
             await anyio.sleep(CHECK_INTERVAL_S)
+            self.metrics.observe_loop_lag(max(0.0, loop.time() - expected_wake_s))
+
+        def close_timed_out() -> None:
             now_s = loop.time()
-            self.metrics.observe_loop_lag(max(0.0, now_s - expected_wake_s))
             self._close_silent(now_s)
             self.handshakes.close_timed_out(now_s)
+
+        await repeat_after("The check of the connections", close_timed_out, sleep_and_measure_lag)
 
     def _close_silent(self, now_s: float) -> None:
         """Close the connections that are stalled, idle, or have not logged in in time.

@@ -19,12 +19,14 @@ import resource
 import socket
 import sys
 import threading
+from functools import partial
 from pathlib import Path
 
 import anyio
 import orjson
 
 from redbroker.base.logs import configure_logging
+from redbroker.base.periodic import repeat
 from redbroker.console.hosting.serving import serve
 from redbroker.settings.config import Settings
 
@@ -74,9 +76,8 @@ async def _end_if_busy() -> None:
     The timer of `faulthandler` runs in a thread of its own. This task keeps restarting it, so it expires only if the
     event loop no longer runs this task.
     """
-    while True:
-        faulthandler.dump_traceback_later(HANG_S, exit=True)
-        await asyncio.sleep(HANG_S / 4)
+    restart_timer = partial(faulthandler.dump_traceback_later, HANG_S, exit=True)
+    await repeat("The check of the event loop", restart_timer, HANG_S / 4, first_s=0)
 
 
 def yield_to_worker() -> None:

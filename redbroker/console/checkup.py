@@ -15,6 +15,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat_after
 from redbroker.base.timeouts import timeout
 from redbroker.operations.doctor.exposure import check_settings
 from redbroker.operations.doctor.findings import RECORDS_LOST, Finding, examine
@@ -67,19 +68,21 @@ class Checkup:
 
     async def run(self) -> None:
         """Run the checks whenever `wait_for_findings` requests them, and store the findings. Never returns."""
-        while True:
-            await self._check_requested.wait()
-            self._check_requested.clear()
-            state = self._requested_state
-            if self._has_findings_for(state, RENEW_S):  # the checks that ran meanwhile have served this request
-                continue
-            self._findings = await self._check()
-            self._checked_state = state
-            self._checked_s = self._now_s()
-            # Wake the pages that wait now. Later ones wait on a new event, for the next checks.
-            self._check_ended.set()
-            self._check_ended = asyncio.Event()
-            await asyncio.sleep(INTERVAL_MIN_S)
+        await repeat_after("The check of the cluster", self._serve_request, self._check_requested.wait)
+
+    async def _serve_request(self) -> None:
+        """Run the requested checks, wake the pages that wait for them, and then sleep for `INTERVAL_MIN_S`."""
+        self._check_requested.clear()
+        state = self._requested_state
+        if self._has_findings_for(state, RENEW_S):  # the checks that ran meanwhile have served this request
+            return
+        self._findings = await self._check()
+        self._checked_state = state
+        self._checked_s = self._now_s()
+        # Wake the pages that wait now. Later ones wait on a new event, for the next checks.
+        self._check_ended.set()
+        self._check_ended = asyncio.Event()
+        await asyncio.sleep(INTERVAL_MIN_S)
 
     def _has_findings_for(self, state: object, age_max_s: float) -> bool:
         """Return True if the last checks ran for this state of the cluster, less than `age_max_s` ago."""

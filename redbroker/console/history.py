@@ -23,6 +23,7 @@ from redbroker.admin.lag import rank_by_lag
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
 from redbroker.admin.reports.service_facts import ServiceFacts, load_service_facts
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat_after
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.health.memory import RecentMemory
 from redbroker.engine.streams import applications  # noqa: F401  else `load_service_facts` imports it while a page waits
@@ -233,15 +234,19 @@ class History:
     async def run(self) -> None:
         """Sample until cancelled."""
         try:
-            while True:
-                await asyncio.sleep(max(0.0, self._compute_next_sample_s(INTERVAL_S) - self._now_s()))
-                if self._now_s() >= self._compute_next_sample_s(INTERVAL_S):  # otherwise a page has sampled meanwhile
-                    await asyncio.wait({self._start_or_join_sample()})
+            await repeat_after("The sampling of the cluster", self._sample_if_due, self._sleep_until_due)
         finally:
             if self._sampling is not None:
                 self._sampling.cancel()
             if self._facts_load is not None:
                 self._facts_load.cancel()
+
+    async def _sleep_until_due(self) -> None:
+        await asyncio.sleep(max(0.0, self._compute_next_sample_s(INTERVAL_S) - self._now_s()))
+
+    async def _sample_if_due(self) -> None:
+        if self._now_s() >= self._compute_next_sample_s(INTERVAL_S):  # otherwise a page has sampled meanwhile
+            await self._start_or_join_sample()
 
     async def refresh(self) -> None:
         """Sample now, unless the newest sample is fresh enough. Waits at most `WAIT_S`."""

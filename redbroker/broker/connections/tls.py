@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 import anyio
 
 from redbroker.base.files import FileChanges
+from redbroker.base.periodic import repeat
 from redbroker.settings.config import SettingsError
 from redbroker.settings.pem import check_key, read_certificates
 
@@ -64,9 +65,7 @@ class Certificates:
 
     async def run(self) -> None:
         """Replace the certificate when its files change. Never returns."""
-        while True:
-            await anyio.sleep(CHECK_S)
-            await anyio.to_thread.run_sync(self.reload_if_changed)
+        await repeat("The check of the TLS files", lambda: anyio.to_thread.run_sync(self.reload_if_changed), CHECK_S)
 
     def reload_if_changed(self) -> None:
         """Load the files again if they have changed. If they are unusable, log that once, and keep the certificate."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.client_names import name_kafka_client
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat_after
 from redbroker.broker.session import ANONYMOUS
 from redbroker.engine.groups import service_reporter
 from redbroker.engine.groups.service_reporter import Counters, ReportSchedule
@@ -88,9 +89,8 @@ class ClientTraffic:
 
     async def run(self) -> None:
         """Report until cancelled. Without Kafka clients, this sends nothing."""
-        while True:
-            await asyncio.sleep(service_reporter.LOOK_S)
-            await self._report_all()
+        # Not at a tick: a look that comes a moment too early would leave a due report to the next one.
+        await repeat_after("The report of clients", self._report_all, lambda: asyncio.sleep(service_reporter.LOOK_S))
 
     async def _report_all(self) -> None:
         """Report each client, and forget the offsets that no client commits any more."""

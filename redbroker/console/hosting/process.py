@@ -20,6 +20,7 @@ import orjson
 
 from redbroker.base.children import build_module_command
 from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.periodic import repeat_after
 from redbroker.base.timeouts import timeout
 
 if TYPE_CHECKING:
@@ -46,20 +47,22 @@ class ConsoleProcess:
 
     async def run(self) -> None:
         """Start the process whenever a connection waits and none runs. Stop it when cancelled."""
-        while True:
-            await self._wait_for_connection()
-            began_s = time.monotonic()
-            try:
-                exit_code = await self._run_once()
-            except OSError as error:  # the machine has no memory or process left, but the worker must continue
-                log.error("The console cannot start: %s", error)
-                exit_code = 1
-            # SIGTERM is a normal end, too: systemd sends it to all child processes when it stops the worker.
-            if exit_code in (0, -signal.SIGTERM):
-                continue
-            log.error("The console has ended with code %d. It starts again for the next user.", exit_code)
-            self._reject_waiting()
-            await asyncio.sleep(began_s + RESTART_DELAY_S - time.monotonic())
+        await repeat_after("The start of the console", self._serve_waiting, self._wait_for_connection)
+
+    async def _serve_waiting(self) -> None:
+        """Run the process until it ends. If it fails, reject the connections that wait, and delay the next start."""
+        began_s = time.monotonic()
+        try:
+            exit_code = await self._run_once()
+        except OSError as error:  # the machine has no memory or process left, but the worker must continue
+            log.error("The console cannot start: %s", error)
+            exit_code = 1
+        # SIGTERM is a normal end, too: systemd sends it to all child processes when it stops the worker.
+        if exit_code in (0, -signal.SIGTERM):
+            return
+        log.error("The console has ended with code %d. It starts again for the next user.", exit_code)
+        self._reject_waiting()
+        await asyncio.sleep(began_s + RESTART_DELAY_S - time.monotonic())
 
     async def _run_once(self) -> int:
         """Run the process until it ends, and return its code."""

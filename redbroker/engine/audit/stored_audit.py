@@ -24,6 +24,7 @@ from redbroker.base.anyio_scopes import shield_from_scopes
 from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat_after
 from redbroker.base.timeouts import timeout
 from redbroker.engine.scripts import script
 
@@ -189,14 +190,16 @@ class StoredAudit:
     async def run(self) -> None:
         """Store the lines that are added. Never returns."""
         backoff = Backoff(GATHER_S, RETRY_S_MAX)
-        while True:
-            await self._added.wait()
+
+        async def store() -> None:
             self._added.clear()
             if await self.send():
                 backoff.failures = 0
             else:
                 self._added.set()
             await backoff.sleep()
+
+        await repeat_after("The storing of the audit log", store, self._added.wait)
 
     async def finish(self) -> None:
         """Store the last lines, also if the task is cancelled."""

@@ -30,6 +30,7 @@ from redbroker.base.background import cancel_and_wait
 from redbroker.base.children import build_module_command
 from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode
+from redbroker.base.periodic import repeat
 from redbroker.engine.quorum.changes import ask_voters, newest_state, parse_voters_target
 from redbroker.engine.quorum.copy_changes import find_run_id, wait_until
 from redbroker.engine.quorum.creation import create
@@ -273,8 +274,8 @@ class LocalCluster:
     async def _restart_killed(self) -> None:
         """Start each killed process again after `RESTART_S`, and keep the password published. Never returns."""
         stopped_since_s: dict[str, float] = {}
-        while True:
-            await asyncio.sleep(POLL_S)
+
+        def restart() -> None:
             with contextlib.suppress(OSError):  # a program that cleans the temporary folder can remove the links
                 link_password(self.password_file, self._voter_ports)
             now = time.monotonic()
@@ -294,6 +295,8 @@ class LocalCluster:
                         log.error("%s", error.message)
                         continue
                     log.warning("%s (%s) runs again, as process %d", process.name, process.address, process.pid)
+
+        await repeat("The restart of killed processes", restart, POLL_S)
 
 
 def _load_or_choose_ports(directory: Path, copies: int) -> dict[str, list[int]]:

@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
+from redbroker.base.periodic import keep_running
 from redbroker.base.timeouts import timeout
 from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.cluster_node import ClusterNode, build_required_config, read_myself
@@ -160,29 +161,32 @@ class Observer(Owner):
 
     async def run(self) -> None:
         """Connect and poll, and connect again after any error. Never returns."""
+        await keep_running(f"The observation of {self._copy}", self._connect_and_watch)
+
+    async def _connect_and_watch(self) -> None:
+        """Poll with one connection until it fails. Then note the error, and sleep until the next attempt is due."""
         address = parse_address(self._copy)
-        while True:
-            try:
-                connection = await open_connection(address, self._access, self, timeout_s=self._copy_timeout_s)
-            except (OSError, StorageError) as error:
-                self._note_error(error)
-                if isinstance(error, ConnectionError):  # it refuses connections, or loads its data after a start
-                    self._observation = None
-                    self._refused = True
-                    self._changed.set()
-                is_resting = self._interval_s != POLL_INTERVAL_S
-                await self._sleep(self._interval_s if is_resting else RETRY_S)
-                continue
-            try:
-                await self._watch(connection)
-            except OSError as error:
-                self._note_error(error)
-                await asyncio.sleep(RETRY_S / 10)
-            except Exception as error:  # also an unexpected one: if this loop ended, the copy would seem to be down
-                self._note_error(error)
-                await asyncio.sleep(ERROR_BACKOFF_S)
-            finally:
-                connection.abort(ConnectionError("done"))
+        try:
+            connection = await open_connection(address, self._access, self, timeout_s=self._copy_timeout_s)
+        except (OSError, StorageError) as error:
+            self._note_error(error)
+            if isinstance(error, ConnectionError):  # it refuses connections, or loads its data after a start
+                self._observation = None
+                self._refused = True
+                self._changed.set()
+            is_resting = self._interval_s != POLL_INTERVAL_S
+            await self._sleep(self._interval_s if is_resting else RETRY_S)
+            return
+        try:
+            await self._watch(connection)
+        except OSError as error:
+            self._note_error(error)
+            await asyncio.sleep(RETRY_S / 10)
+        except Exception as error:  # such as a reply that cannot be parsed
+            self._note_error(error)
+            await asyncio.sleep(ERROR_BACKOFF_S)
+        finally:
+            connection.abort(ConnectionError("done"))
 
     def _note_error(self, error: Exception) -> None:
         """Keep the message of an error in `self.error`, and log it if it is new and will not pass by itself.

@@ -14,6 +14,7 @@ import logging
 import time
 from dataclasses import replace
 
+from redbroker.base.periodic import keep_running
 from redbroker.engine.quorum.cluster_node import NO_MASTER, copy_list_key
 from redbroker.engine.quorum.observer import POLL_INTERVAL_S, RECENT_S, Observer
 from redbroker.engine.quorum.orders import Fenced, Orders
@@ -27,7 +28,6 @@ from redbroker.machines.quorum.state import QuorumState, Shard
 
 log = logging.getLogger("redbroker.engine.quorum.keeper")
 
-ERROR_BACKOFF_S = 0.5
 WATCHED_MAX = 32
 """Most replicas of a master that are observed as possible new copies."""
 BUSY_SHARDS = 10
@@ -79,20 +79,16 @@ class ShardKeeper:
     async def run(self) -> None:
         """Observe the servers, and decide after each poll of the master. Never returns; the keeper cancels it."""
         try:
-            while True:
-                self._update_observers()
-                await self._wait_for_poll()
-                all_ready = all(self._observers[copy].is_ready for copy in self._shard.copies)
-                if all_ready and not self._won_term.ended:
-                    try:
-                        await self._decide_and_act()
-                    except Exception:
-                        # Keep running. If this task ended, the shard would be left unwatched: the heartbeats of this
-                        # voter continue, so no other voter would take over.
-                        log.exception("Shard %d: unexpected error", self._index)
-                        await asyncio.sleep(ERROR_BACKOFF_S)
+            await keep_running(f"The decision for shard {self._index}", self._observe_and_decide)
         finally:
             self._stop_watching()
+
+    async def _observe_and_decide(self) -> None:
+        self._update_observers()
+        await self._wait_for_poll()
+        all_ready = all(self._observers[copy].is_ready for copy in self._shard.copies)
+        if all_ready and not self._won_term.ended:
+            await self._decide_and_act()
 
     async def _wait_for_poll(self) -> None:
         """Wait until an observer has news, usually the next poll of the master, or until that poll is overdue."""

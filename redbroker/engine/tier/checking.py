@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import keep_running
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.engine.keys import MetaKeys, PartitionKeys
 from redbroker.engine.scripts import script
@@ -156,12 +157,15 @@ class Checking:
 
     async def watch(self, own_partitions: OwnPartitions, stats: TierStats) -> None:
         """Check random tiered partitions that this worker leads, each about once a day. Log losses. Never returns."""
-        while True:
+
+        async def wait_and_check() -> None:
             tiered = await own_partitions(lambda topic: topic.tiered)
             interval_s = DAY_S / max(1, len(tiered))
             await asyncio.sleep(min(max(interval_s, PAUSE_S_MIN), PAUSE_S_MAX))
             if tiered:
                 await self.watch_one(random.choice(tiered), stats)
+
+        await keep_running("The check of the bucket", wait_and_check)
 
     async def watch_one(self, partition: Partition, stats: TierStats) -> None:
         """Check a partition, and log what is lost."""

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 from uuid import UUID
 
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.periodic import repeat
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.scripts import script
 from redbroker.engine.tier.objects import format_partition_path, format_topic_path
@@ -79,7 +80,10 @@ class Cleaning:
         Each worker does this for the partitions that it leads. Only the controller deletes the objects of deleted
         topics.
         """
-        while True:
+        interval_s = CHECK_S
+
+        async def clean() -> None:
+            nonlocal interval_s
             # Now and then, check the other partitions, too: their topics may have been tiered before.
             includes_untiered = random.random() < UNTIERED_SHARE
             if includes_untiered:
@@ -89,7 +93,9 @@ class Cleaning:
             await self._try_deletion(self.clean_all(partitions))
             if is_controller():
                 await self._try_deletion(self.clean_topics())
-            await asyncio.sleep(max(CHECK_S, len(partitions) / CHECKS_PER_S) * random.uniform(0.8, 1.2))
+            interval_s = max(CHECK_S, len(partitions) / CHECKS_PER_S) * random.uniform(0.8, 1.2)
+
+        await repeat("The cleaning of the bucket", clean, lambda: interval_s, first_s=0)
 
     async def _try_deletion(self, deletion: Awaitable[None]) -> None:
         """Await a deletion. If it fails, count and log the error instead of raising it."""

@@ -16,7 +16,6 @@ after the last one. While Redis fills up, smaller objects are written, and their
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import math
 import random
@@ -27,7 +26,8 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
+from redbroker.base.periodic import keep_running
+from redbroker.base.timeouts import wait_for_event
 from redbroker.engine.log.partitions import parse_entry
 from redbroker.engine.log.reading import parse_aborted
 from redbroker.engine.scripts import script
@@ -107,18 +107,19 @@ class Copying:
 
         While Redis fills up, the interval is shorter, and copied records are removed from Redis after each round.
         """
-        while True:
-            partitions = await own_partitions(lambda topic: topic.tiered and topic.copying)
-            next_check_s = time.monotonic() + max(CHECK_S, len(partitions) / CHECKS_PER_S) * random.uniform(0.8, 1.2)
-            await self.copy_all(partitions, next_check_s)
-            if self._pressure.filling.is_set():
-                await self._trim(partitions)
-                next_check_s = min(next_check_s, time.monotonic() + FILLING_CHECK_S)
-                await asyncio.sleep(next_check_s - time.monotonic())
-            else:
-                with contextlib.suppress(TimeoutError):
-                    async with timeout(max(0.0, next_check_s - time.monotonic())):
-                        await self._pressure.filling.wait()
+        await keep_running("The copying to the bucket", lambda: self._copy_and_wait(own_partitions))
+
+    async def _copy_and_wait(self, own_partitions: OwnPartitions) -> None:
+        """Copy what is due, and wait until the next check."""
+        partitions = await own_partitions(lambda topic: topic.tiered and topic.copying)
+        next_check_s = time.monotonic() + max(CHECK_S, len(partitions) / CHECKS_PER_S) * random.uniform(0.8, 1.2)
+        await self.copy_all(partitions, next_check_s)
+        if self._pressure.filling.is_set():
+            await self._trim(partitions)
+            next_check_s = min(next_check_s, time.monotonic() + FILLING_CHECK_S)
+            await asyncio.sleep(next_check_s - time.monotonic())
+        else:
+            await wait_for_event(self._pressure.filling, max(0.0, next_check_s - time.monotonic()))
 
     async def copy_all(self, partitions: Iterable[Partition], end_s: float = math.inf) -> None:
         """Copy the records of these partitions that are due to the bucket, `AT_ONCE` objects at a time.

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import time
 from typing import TYPE_CHECKING
 
 import orjson
 
-from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat
 from redbroker.engine.tier.stats import Failure
 
 if TYPE_CHECKING:
@@ -17,8 +15,6 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.workers import Workers
     from redbroker.engine.storage import Storage
     from redbroker.engine.tier.stats import TierStats
-
-log = logging.getLogger(__name__)
 
 CHECK_S = 5.0
 FIELD_PREFIX = b"failure:"
@@ -32,16 +28,17 @@ REPAIR_NOTICED_MS = 10_000
 
 async def share_failures(storage: Storage, keys: MetaKeys, workers: Workers, stats: TierStats) -> None:
     """Store the last failure of this worker in Redis whenever there is a new one. Never returns."""
-    stored_failure = None
-    while True:
-        if stats.last_failure is not None and stats.last_failure is not stored_failure and workers.node_id >= 0:
-            try:
-                field = b"%b%d" % (FIELD_PREFIX, workers.node_id)
-                await storage.call(keys.tier, "HSET", keys.tier, field, orjson.dumps(tuple(stats.last_failure)))
-                stored_failure = stats.last_failure
-            except KafkaError as error:
-                log.debug("The last failure with the bucket was not stored: %s", error)
-        await asyncio.sleep(CHECK_S)
+    stored_failure: Failure | None = None
+
+    async def store_if_new() -> None:
+        nonlocal stored_failure
+        failure = stats.last_failure
+        if failure is not None and failure is not stored_failure and workers.node_id >= 0:
+            field = b"%b%d" % (FIELD_PREFIX, workers.node_id)
+            await storage.call(keys.tier, "HSET", keys.tier, field, orjson.dumps(tuple(failure)))
+            stored_failure = failure
+
+    await repeat("The report of failures with the bucket", store_if_new, CHECK_S, first_s=0)
 
 
 async def load_url_and_failures(storage: Storage, keys: MetaKeys) -> tuple[str, dict[int, Failure]]:
