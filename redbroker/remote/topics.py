@@ -17,7 +17,8 @@ from uuid import UUID
 
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.timeouts import timeout
+from redbroker.base.periodic import repeat_after
+from redbroker.base.timeouts import wait_for_event
 from redbroker.base.types import split_into_chunks
 from redbroker.base.units import format_count
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS, Topic, check_name
@@ -182,13 +183,14 @@ class RemoteTopics:
         """Read the topics every `metadata_refresh_ms` and after `changed`, until cancelled. Logs an outage."""
         outage = Outage("No broker has responded")
         backoff = Backoff(GAP_S, GAP_S_MAX)
-        while True:
+
+        async def wait() -> None:
             if not self._changed.is_set():  # no error has asked for another read meanwhile
                 backoff.failures = 0
-            with contextlib.suppress(TimeoutError):
-                async with timeout(self._settings.metadata_refresh_ms / 1000):
-                    await self._changed.wait()
+            await wait_for_event(self._changed, self._settings.metadata_refresh_ms / 1000)
             self._changed.clear()
+
+        async def read() -> None:
             try:
                 if self._needs_list and time.monotonic() - self._listed_s > LIST_INTERVAL_S:
                     await self.reload()
@@ -199,6 +201,8 @@ class RemoteTopics:
             else:
                 outage.end()
             await backoff.sleep()
+
+        await repeat_after("The refresh of the topics", read, wait)
 
     async def reload(self) -> None:
         """Read the list of all topics into the cache, unless another task began to do so after this call.

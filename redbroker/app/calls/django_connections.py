@@ -7,13 +7,13 @@ in web requests: each thread has its own, so a job could otherwise find a broken
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import sys
 from collections.abc import Callable
 from typing import Any
 
 from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.periodic import repeat
 from redbroker.base.timeouts import timeout
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
@@ -70,11 +70,14 @@ class SharedConnections:
     async def keep_closing_old(self) -> None:
         """Close the connections that are older than CONN_MAX_AGE soon after calls have ended. Runs until cancelled."""
         seen_count = 0
-        while True:
-            await asyncio.sleep(CLOSE_INTERVAL_S)
+
+        async def close_old() -> None:
+            nonlocal seen_count
             if self._ended_count != seen_count and not self._running_count:
                 seen_count = self._ended_count
                 await self._close_unless_used(_close_old)
+
+        await repeat("The closing of Django's connections", close_old, CLOSE_INTERVAL_S)
 
     async def close_all(self) -> None:
         """Close the connections of any age when an app stops. Django could not drop a test database otherwise."""

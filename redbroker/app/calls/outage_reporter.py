@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat_after
+from redbroker.base.timeouts import wait_for_event
 from redbroker.engine.groups.outage_reports import REFRESH_S, ReportedOutage, encode_report
 
 if TYPE_CHECKING:
@@ -69,18 +71,17 @@ class OutageReporter:
 
     async def run(self) -> None:
         """Report each change, and regularly during an outage, until cancelled."""
-        while True:
-            await self._changed.wait()
-            self._changed.clear()
-            outages = [outage._replace(reason=hide_secrets(outage.reason)) for outage in self._list_outages()]
-            await self._store(outages)
-            await asyncio.sleep(GAP_S)
-            if outages:
-                refresh = asyncio.get_running_loop().call_later(REFRESH_S - GAP_S, self.wake)
-                try:
-                    await self._changed.wait()
-                finally:
-                    refresh.cancel()
+        await repeat_after(f"The report of outages of group {self._group!r}", self._report, self._changed.wait)
+
+    async def _report(self) -> None:
+        """Store the report. During an outage, then wait until the next one is due."""
+        self._changed.clear()
+        outages = [outage._replace(reason=hide_secrets(outage.reason)) for outage in self._list_outages()]
+        await self._store(outages)
+        await asyncio.sleep(GAP_S)
+        if outages:
+            await wait_for_event(self._changed, REFRESH_S - GAP_S)
+            self.wake()
 
     async def _store(self, outages: list[ReportedOutage]) -> None:
         """Store the report, or delete it. A failure needs no retry: the next report follows, or this one expires."""

@@ -22,6 +22,7 @@ from redbroker.app.calls.outage_rule import EARLY_CALL, Call, OutageRule
 from redbroker.app.retries import Retry, list_causes
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.error_text import format_error, format_error_location
+from redbroker.base.periodic import repeat_after
 
 if TYPE_CHECKING:
     from redbroker.client.clock import Clock
@@ -147,20 +148,25 @@ class Dependency:
 
     async def _probe_regularly(self) -> None:
         """Probe after each delay, until cancelled. This is the task `timer`."""
-        while True:
-            await self._clock.sleep(max(0, self._due_ms - self._now_ms()) / 1000)
-            self._probe_count += 1
-            if self._probe is not None:
-                call = self.rule.begin_call()
-                if await self._probe():
-                    self.note_success(call)
-                else:
-                    self.begin_outage()
-            elif self.waiting:
-                self._wake(next(iter(self.waiting)), is_probe=True)
-            if self._probe is not None or self.seconds >= QUIET_S:
-                self.log_outage()
-            self._set_due_time()
+        await repeat_after(f"{self._name}: the probe of an outage", self._probe_once, self._sleep_until_due)
+
+    async def _sleep_until_due(self) -> None:
+        await self._clock.sleep(max(0, self._due_ms - self._now_ms()) / 1000)
+
+    async def _probe_once(self) -> None:
+        """Call the probe, or else let the first waiting work run as one. Then set the time of the next probe."""
+        self._probe_count += 1
+        if self._probe is not None:
+            call = self.rule.begin_call()
+            if await self._probe():
+                self.note_success(call)
+            else:
+                self.begin_outage()
+        elif self.waiting:
+            self._wake(next(iter(self.waiting)), is_probe=True)
+        if self._probe is not None or self.seconds >= QUIET_S:
+            self.log_outage()
+        self._set_due_time()
 
     def _set_due_time(self) -> None:
         self._due_ms = self._now_ms() + DELAYS_MS[min(self._probe_count, len(DELAYS_MS) - 1)]

@@ -10,8 +10,8 @@ from collections.abc import Callable, Iterable
 from redbroker.app.hosting.storage_outage import CHECK_AHEAD_S, WARN_AGAIN_S, StorageOutage
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat
 from redbroker.base.progress import STEPS, DueStep, Stall, StallDetector, Step
-from redbroker.base.ticks import sleep_to_tick
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
@@ -37,11 +37,13 @@ class StallWatch:
         """Observe the due steps every `OBSERVE_S`, until cancelled."""
         now_s = asyncio.get_running_loop().time
         detector = StallDetector()
-        while True:
-            began_s = now_s()
-            await sleep_to_tick(OBSERVE_S)
+        observed_s = now_s()
+
+        def observe() -> None:
+            nonlocal observed_s
             # While the event loop is blocked, responses wait unread. That time says nothing about a step.
-            elapsed_s = min(now_s() - began_s, 2 * OBSERVE_S)
+            elapsed_s = min(now_s() - observed_s, 2 * OBSERVE_S)
+            observed_s = now_s()
             due_steps = list(self._list_due_steps())
             self.stalls = detector.observe(due_steps, elapsed_s)
             if detector.margin_s <= CHECK_AHEAD_S:
@@ -49,6 +51,8 @@ class StallWatch:
                 self._storage_outage.check_soon(next(errors, None))
             if (self.stalls or self._warned_s) and not self._storage_outage.explains_stalls:
                 self._log_stalls(due_steps, now_s())
+
+        await repeat(f"{self._name}: the check for stalls", observe, OBSERVE_S)
 
     def _log_stalls(self, due_steps: list[DueStep], now_s: float) -> None:
         unlogged = {(due.step, due.partition) for due in due_steps if not due.is_logged}

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat_after
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.membership import ShareMembership
@@ -37,15 +38,22 @@ class FinishedJobs:
         first delay is random, so that processes that start together do not all delete at once.
         """
         interval_s = random.uniform(0, INTERVAL_S_MIN)
-        delete = self._store.delete_finished
-        while True:
+
+        async def wait() -> None:
+            nonlocal interval_s
             await self._clock.sleep_at_least(interval_s)
-            self.is_deleting = True
-            now_ms = self._clock.now_ms()
+            interval_s = max(INTERVAL_S_MIN, self._keep_ms / 10_000)  # a tenth, in seconds
+
+        await repeat_after(f"Queue {self._membership.group}: the deletion of finished jobs", self._delete, wait)
+
+    async def _delete(self) -> None:
+        self.is_deleting = True
+        now_ms = self._clock.now_ms()
+        try:
             for topic, partition in self._membership.partitions:
                 try:
-                    await delete(topic, partition, self._keep_ms, now_ms)
+                    await self._store.delete_finished(topic, partition, self._keep_ms, now_ms)
                 except KafkaError as error:
                     log.info("%s:%d: finished jobs will be deleted later: %s", topic.name, partition, error)
+        finally:
             self.is_deleting = False
-            interval_s = max(INTERVAL_S_MIN, self._keep_ms / 10_000)  # a tenth, in seconds

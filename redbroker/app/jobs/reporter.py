@@ -13,12 +13,13 @@ import socket
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import orjson
 
 from redbroker.base.errors import KafkaError
-from redbroker.client.consumer.wakeup import Wakeup
+from redbroker.base.periodic import repeat, repeat_after
 from redbroker.engine.shares.limits import NO_LIMIT, Limit
 from redbroker.jobs.activity import HOUR_MS, PERIOD_MS, Period, build_record_key
 
@@ -139,15 +140,20 @@ class Reporter:
 
     async def run(self) -> None:
         """Report regularly while the process has jobs or a report has failed, until cancelled."""
-        while True:
-            if not self.has_activity.is_set():
-                await self.has_activity.wait()
-                self._active_since_ms = self._clock.now_ms()
-            await asyncio.sleep(REPORT_INTERVAL_S)
-            if not self._is_busy():
-                self.has_activity.clear()
-            if not await self.report():
-                self.has_activity.set()
+        await repeat_after(f"Queue {self._queue}: the report of activity", self._report_activity, self._wait_for_report)
+
+    async def _wait_for_report(self) -> None:
+        if not self.has_activity.is_set():
+            await self.has_activity.wait()
+            self._active_since_ms = self._clock.now_ms()
+        await asyncio.sleep(REPORT_INTERVAL_S)
+
+    async def _report_activity(self) -> None:
+        """Report, and leave `has_activity` set if another report must follow."""
+        if not self._is_busy():
+            self.has_activity.clear()
+        if not await self.report():
+            self.has_activity.set()
 
     async def report(self) -> bool:
         """Store what has changed: running jobs, statistics and errors. Return False if that has failed."""
@@ -238,7 +244,7 @@ class LimitReporter:
         self._queue = queue
         self._member_id = member_id
         self._limits = {name: limit for name, limit in limits.items() if limit != NO_LIMIT}
-        self._wakeup = Wakeup()
+        self._wake_up = asyncio.Event()
 
     def describe(self) -> str:
         """Return the limits for the log: `max_running=8, rate=2/m of function report`."""
@@ -251,7 +257,7 @@ class LimitReporter:
 
     def wake(self) -> None:
         """Store the report now. Call it when the member has joined: Redis keeps no report without the group."""
-        self._wakeup.wake()
+        self._wake_up.set()
 
     async def run(self) -> None:
         """Store the report regularly, until cancelled."""
@@ -260,12 +266,9 @@ class LimitReporter:
             numbers = limit if limit.per_key_max else limit.totals  # workers of 0.9.0 reject a longer row
             rows.append((function, *numbers))
         report = orjson.dumps(rows)
-        while True:
-            try:
-                await self._store.report("limits", {self._member_id: report})
-            except KafkaError as error:
-                log.debug("Queue %s: its limits will be reported later: %s", self._queue, error)
-            await self._wakeup.wait(asyncio.sleep(LIMITS_INTERVAL_S))
+        store_report = partial(self._store.report, "limits", {self._member_id: report})
+        name = f"Queue {self._queue}: the report of limits"
+        await repeat(name, store_report, LIMITS_INTERVAL_S, first_s=0, wake_up=self._wake_up)
 
 
 def build_job_key(job: LockedJob) -> str:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import functools
 import hashlib
 import logging
@@ -22,6 +21,7 @@ from redbroker.app.retries import format_origin, parse_origin, read_rerun_id
 from redbroker.app.sending.forwarded_ids import HEADER
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.durations import TIMEDELTA_MS_MAX, Duration, to_ms
+from redbroker.base.periodic import repeat
 from redbroker.base.resent_header import read_original_position
 from redbroker.wire.schema_ids import read_id_prefix
 
@@ -219,14 +219,16 @@ class Inbox:
     async def _delete_expired_rows(self) -> None:
         """Delete the rows that are older than `keep` regularly, until cancelled. Errors are only logged."""
         statements = Statements(self._database)
+
+        async def delete() -> None:
+            try:
+                await _delete_in_chunks(statements, EXPIRE + ON_SHARED_INBOX)
+                await _delete_in_chunks(statements, EXPIRE)
+            except Exception as error:  # each driver has its own errors for a database that is away
+                log.warning("The inbox cannot delete its old rows, and tries again: %s", describe_error(error))
+
         try:
-            while True:
-                await asyncio.sleep(min(EXPIRE_S, self._keep_ms / 1000))
-                try:
-                    await _delete_in_chunks(statements, EXPIRE + ON_SHARED_INBOX)
-                    await _delete_in_chunks(statements, EXPIRE)
-                except Exception as error:
-                    log.warning("The inbox cannot delete its old rows, and tries again: %s", describe_error(error))
+            await repeat("The cleaning of the inbox", delete, min(EXPIRE_S, self._keep_ms / 1000))
         finally:
             await statements.close()
 

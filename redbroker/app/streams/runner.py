@@ -26,6 +26,7 @@ from redbroker.app.streams.topics import has_earlier_version
 from redbroker.base.background import TaskSet, cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat
 from redbroker.base.progress import STALLED_S, DueStep, RerunCause
 from redbroker.base.ticks import shorten_to_tick, sleep_to_tick
 from redbroker.base.timeouts import timeout
@@ -410,8 +411,9 @@ class StreamRunner(Runner, RebalanceListener):
         """
         loop = asyncio.get_running_loop()
         last_success_s = loop.time()
-        while True:
-            await sleep_to_tick(LOOK_S)
+
+        def look() -> None:
+            nonlocal last_success_s
             error = next(filter(None, (task.commits.error for task in self.tasks.values())), None)
             if error is None:
                 if self._problem is not None:
@@ -423,6 +425,8 @@ class StreamRunner(Runner, RebalanceListener):
                 self._problem = _describe_problem(error, self.application_id)
                 if is_new:
                     log.error("%s", self._problem)
+
+        await repeat(f"The report of rejected commits of {self.application_id}", look, LOOK_S)
 
     async def _check_commits_regularly(self) -> None:
         """Let each task begin again whose commits Redis has lost, until cancelled."""

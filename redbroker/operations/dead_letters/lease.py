@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError, UsageError
+from redbroker.base.periodic import repeat
 from redbroker.engine.log.offset_ranges import LEASE_MS
 
 if TYPE_CHECKING:
@@ -22,19 +23,12 @@ class BusyError(UsageError):
 async def hold_lease(sender: Sender) -> AsyncIterator[None]:
     """Hold the lease to change the dead letters of a topic during the block. Raises `BusyError` if it is taken."""
     renewal_interval_s = LEASE_MS / 3_000  # a third of the lease's duration, in seconds
-
-    async def keep_renewing() -> None:
-        while True:
-            await asyncio.sleep(renewal_interval_s)
-            with suppress(KafkaError):  # the next renewal may still come before the lease expires
-                await sender.lease()
-
     if wait_ms := await sender.lease():
         raise BusyError(
             f"Another process resends or dismisses dead letters of {sender.topic.name}; fix: wait until it ends."
             f" If it was killed, repeat this in {wait_ms / 1_000:.0f} s."
         )
-    renewal = asyncio.create_task(keep_renewing())
+    renewal = asyncio.create_task(repeat("The renewal of the lease", sender.lease, renewal_interval_s))
     try:
         yield
     finally:

@@ -21,6 +21,7 @@ import h11
 
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.periodic import repeat
 from redbroker.base.ports import listen_on_host
 from redbroker.base.timeouts import timeout
 from redbroker.security.addresses import PROBES, explain_refused_host, is_loopback
@@ -76,25 +77,23 @@ class HttpThread:
             runner.run(self._serve())
 
     async def _serve(self) -> None:
-        accepting = asyncio.create_task(self._accept())
+        accepting = asyncio.create_task(repeat("Accepting an HTTP connection", self._accept, PAUSE_S, first_s=0))
         await self._stopping.wait()
         await cancel_and_wait(accepting, *self._connections)
 
     async def _accept(self) -> None:
-        """Accept connections until cancelled, and handle each in a task. If there are too many, close the oldest."""
-        while True:
-            try:
-                client, _ = await self._loop.sock_accept(self._socket)
-            except OSError:  # the client has gone, or the process has too many open files
-                await asyncio.sleep(FAILED_PAUSE_S)
-                continue
-            if len(self._connections) >= CONNECTIONS_MAX:
-                oldest_task = next(iter(self._connections))
-                await cancel_and_wait(oldest_task)
-            task = asyncio.create_task(self._handle(client))
-            self._connections[task] = client
-            task.add_done_callback(lambda ended: self._connections.pop(ended).close())
-            await asyncio.sleep(PAUSE_S)
+        """Accept one connection, and handle it in a task. If there are too many, close the oldest."""
+        try:
+            client, _ = await self._loop.sock_accept(self._socket)
+        except OSError:  # the client has gone, or the process has too many open files
+            await asyncio.sleep(FAILED_PAUSE_S)
+            return
+        if len(self._connections) >= CONNECTIONS_MAX:
+            oldest_task = next(iter(self._connections))
+            await cancel_and_wait(oldest_task)
+        task = asyncio.create_task(self._handle(client))
+        self._connections[task] = client
+        task.add_done_callback(lambda ended: self._connections.pop(ended).close())
 
     async def _handle(self, client: socket.socket) -> None:
         """Read one request from a connection and respond, within `CONNECTION_S_MAX`. Errors only end the connection."""

@@ -5,13 +5,13 @@ So internal topics need memory only for the records that are on their way.
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.periodic import repeat
 from redbroker.base.types import TopicPartition
 
 if TYPE_CHECKING:
@@ -31,8 +31,9 @@ async def purge_regularly(engine: ClientEngine, tasks: Mapping[Any, Task]) -> No
     A failover can lose the newest commits. Therefore a record stays for one interval after the commit that contains it.
     """
     previous_offsets: Mapping[TopicPartition, int] = {}
-    while True:
-        await asyncio.sleep(PURGE_S)
+
+    async def purge() -> None:
+        nonlocal previous_offsets
         offsets = _get_committed_offsets(tasks.values())
         # After a truncation, the present offset is the lower one, and new records are behind it.
         safe_offsets = {
@@ -41,6 +42,8 @@ async def purge_regularly(engine: ClientEngine, tasks: Mapping[Any, Task]) -> No
         }
         await delete_before(engine, safe_offsets)
         previous_offsets = offsets
+
+    await repeat("The purge of internal topics", purge, PURGE_S)
 
 
 def _get_committed_offsets(tasks: Iterable[Task]) -> dict[TopicPartition, int]:

@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
-from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat
 from redbroker.engine.streams.stored_state import StoreSize, measure_store, sum_sizes
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.streams.run.tasks.task import Task
 
-
-log = logging.getLogger(get_earlier_logger_name(__name__))
 
 MEASURE_S = 30.0
 FIRST_S = 1.0
@@ -31,15 +26,8 @@ class StoreSizes:
         self.by_store: dict[str, StoreSize] = {}
 
     async def measure_regularly(self) -> None:
-        """Measure the stores every `MEASURE_S` until cancelled. Errors are only logged."""
-        delay_s = FIRST_S
-        while True:
-            await asyncio.sleep(delay_s)
-            delay_s = MEASURE_S
-            try:
-                await self.measure()
-            except KafkaError as error:  # some managed services forbid MEMORY USAGE
-                log.debug("The stores could not be measured: %s", error)
+        """Measure the stores every `MEASURE_S` until cancelled. Some managed services forbid MEMORY USAGE."""
+        await repeat("The measurement of the stores", self.measure, MEASURE_S, first_s=FIRST_S)
 
     async def measure(self) -> None:
         """Measure the stores of all tasks in Redis, and set `by_store` to the sum for each store."""
