@@ -25,6 +25,7 @@ import pytest
 from xdist import is_xdist_worker
 from xdist.scheduler import LoadScopeScheduling
 
+from redbroker.base import periodic
 from tests.runs.guarantees import GUARANTEES
 from tests.support import declared_keys, repetitions
 from tests.support.clusters import Cluster, a_cluster
@@ -193,6 +194,23 @@ def keys_are_declared() -> Iterator[None]:
     found = sorted(set(declared_keys.violations))
     declared_keys.violations[:] = []
     assert not found
+
+
+@pytest.fixture(autouse=True)
+def no_fault_in_periodic_work(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Fail after an unexpected error in periodic work, which only logs it. A test that causes one takes `caplog`."""
+    faults = []
+
+    def note_fault(record: logging.LogRecord) -> bool:
+        if record.exc_info:
+            faults.append(logging.Formatter().format(record))
+        return True
+
+    periodic.log.addFilter(note_fault)
+    yield
+    periodic.log.removeFilter(note_fault)
+    if faults and "caplog" not in request.fixturenames:
+        pytest.fail(f"{faults[0]}\nIf the test causes this error, check it with `caplog`.", pytrace=False)
 
 
 @pytest.fixture(autouse=True)

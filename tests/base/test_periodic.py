@@ -68,7 +68,8 @@ async def test_a_fault_is_logged_once_a_minute_and_the_rounds_go_on(caplog: pyte
     assert "ZeroDivisionError" in caplog.text
 
 
-async def test_a_wait_that_always_fails_leaves_time_for_other_tasks() -> None:
+async def test_a_wait_that_always_fails_leaves_time_for_other_tasks(caplog: pytest.LogCaptureFixture) -> None:
     waits = Rounds(KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Redis is away."))
     await run_for(4.5, repeat_after("The work", lambda: None, waits))
     assert len(waits.times_s) == 5
+    assert "Redis is away." in caplog.text

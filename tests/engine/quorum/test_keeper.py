@@ -242,7 +242,9 @@ async def test_a_slow_look_at_a_server_does_not_repeat_the_order_to_it(monkeypat
             assert len(orders) <= 2
 
 
-async def test_a_shard_is_led_after_an_unexpected_error(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_shard_is_led_after_an_unexpected_error(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
     """Otherwise this voter would lead, and do nothing."""
     down = "127.0.0.1:1"
     calls = 0
@@ -258,6 +260,7 @@ async def test_a_shard_is_led_after_an_unexpected_error(monkeypatch: pytest.Monk
     won_term = StoredAtOnce(QuorumState("c", {}, (Shard(down, (down,), {}),)))
     async with running(ShardKeeper(won_term, 0, Access(), 0.1).run):  # type: ignore[arg-type]
         await until(lambda: calls > 1)
+    assert "RuntimeError: unexpected" in caplog.text
 
 
 def test_only_more_than_ten_shards_rest_and_not_longer_than_the_timeout_allows() -> None:
