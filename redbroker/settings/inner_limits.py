@@ -178,5 +178,5 @@ class InnerLimits:
         10_000, ge=1, description="Maximum number of partitions, and of committed offsets, in the metrics of a worker."
     )
     metrics_groups_max: int = field(
-        1_000, ge=1, description="Maximum number of groups, and of transactional ids, in the metrics of a worker."
+        1_000, ge=1, description="Maximum number of groups, and of transactional ids, with all metrics in a worker."
     )

@@ -83,14 +83,14 @@ async def test_a_topic_with_an_unreadable_partition_has_no_lag_but_an_error(
     storage: Server, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async with Engine.open(Settings(storage_url=storage.unix_url)) as engine:
-        bounds = engine.log.bounds
+        try_partitions = engine.status.try_partitions
 
         async def partly(partitions: list[tuple[object, int]], **how: object) -> list[object]:
             silent = KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Redis is silent.")
-            found = await bounds(partitions, **how)  # type: ignore[arg-type]
+            found = await try_partitions(partitions, **how)  # type: ignore[arg-type]
             return [silent if at[1] else each for at, each in zip(partitions, found, strict=True)]
 
-        monkeypatch.setattr(engine.log, "bounds", partly)
+        monkeypatch.setattr(engine.status, "try_partitions", partly)
         rows = await load_lag_rows(OverRedis(engine), ["stats"])
     assert [(row["lag"], row["lag_s"]) for row in rows] == [(None, None)] * 2
     make_console().print(render(rows))

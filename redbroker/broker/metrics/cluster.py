@@ -11,10 +11,9 @@ from redbroker.engine.groups.offsets import NO_COMMIT
 from redbroker.metrics import Text, format_labels
 
 if TYPE_CHECKING:
+    from redbroker.broker.metrics.partition_series import ExportedPartitions
     from redbroker.engine.groups.lag import Backlog, GroupLag
-    from redbroker.engine.health.status import PartitionStatus
     from redbroker.engine.janitor.stats import JanitorStats
-    from redbroker.engine.metadata.topic import Topic
 
 BACKLOG_STATES = ("waiting", "running", "retrying", "delayed")
 """The fields of `Backlog` with records."""
@@ -39,24 +38,21 @@ def write_janitor(text: Text, stats: JanitorStats) -> None:
         text.counter(f"redbroker_janitor_{field}_total", help_text, getattr(stats, field))
 
 
-def write_partitions(
-    text: Text,
-    led_partitions: Sequence[tuple[Topic, int]],
-    states: Sequence[PartitionStatus | None],
-    node_id: int,
-    *,
-    kafka_names: bool,
-) -> None:
+def write_partitions(text: Text, exported: ExportedPartitions, node_id: int, *, kafka_names: bool) -> None:
     """Append the offsets, size and leader epoch of the partitions that this worker, `node_id`, leads.
 
-    `states` has one entry for each partition; None if it could not be read. `kafka_names` adds the metrics of Kafka's
-    exporters.
+    `kafka_names` adds the metrics of Kafka's exporters.
     """
     states_by_labels = {}
-    for (topic, partition), state in zip(led_partitions, states, strict=True):
+    current_offsets = []  # dashboards for Kafka use them as counters
+    for (topic, partition), state in zip(exported.partitions, exported.states, strict=True):
         if state is not None:
-            states_by_labels[format_labels(topic=topic.name, partition=partition)] = state
+            labels = format_labels(topic=topic.name, partition=partition)
+            states_by_labels[labels] = state
+            is_new = (topic, partition) in exported.were_unused
+            current_offsets.append((labels, 0 if is_new else state.log_end_offset))
     end_offsets = [(labels, state.log_end_offset) for labels, state in states_by_labels.items()]
+    end_offsets += [(format_labels(topic=topic.name, partition=partition), 0) for topic, partition in exported.unused]
     start_offsets = [(labels, state.log_start_offset) for labels, state in states_by_labels.items()]
     sizes = [(labels, state.nbytes) for labels, state in states_by_labels.items()]
     epochs = [(labels, state.epoch) for labels, state in states_by_labels.items()]
@@ -65,20 +61,17 @@ def write_partitions(
     text.gauge("redbroker_partition_bytes", "Bytes in the log.", sizes)
     text.gauge("redbroker_partition_leader_epoch", "Leader epoch.", epochs)
     if kafka_names:
-        text.gauge("kafka_topic_partition_current_offset", "Offset that the next record will get.", end_offsets)
+        text.gauge("kafka_topic_partition_current_offset", "Offset that the next record will get.", current_offsets)
         text.gauge("kafka_topic_partition_oldest_offset", "Log start offset.", start_offsets)
         leaders = [(labels, node_id) for labels in states_by_labels]
         text.gauge("kafka_topic_partition_leader", "Node id of the leader.", leaders)
         # Only the leader of partition 0 exports this for a topic.
-        counts = [
-            (format_labels(topic=topic.name), topic.partitions) for topic, partition in led_partitions if partition == 0
-        ]
+        topics = [topic for topic, partition in (*exported.partitions, *exported.unused) if partition == 0]
+        counts = [(format_labels(topic=topic.name), topic.partitions) for topic in topics]
         text.gauge("kafka_topic_partitions", "Partitions of the topic.", counts)
 
 
-def write_traffic(
-    text: Text, led_partitions: Sequence[tuple[Topic, int]], states: Sequence[PartitionStatus | None]
-) -> None:
+def write_traffic(text: Text, exported: ExportedPartitions) -> None:
     """Append how many records and bytes all writers have ever appended to the partitions that this worker leads.
 
     Redis stores these counts, so every worker reports the same values. A topic that is created again begins at 0; its
@@ -86,11 +79,12 @@ def write_traffic(
     """
     record_counts = []
     byte_counts = []
-    for (topic, partition), state in zip(led_partitions, states, strict=True):
+    for (topic, partition), state in zip(exported.partitions, exported.states, strict=True):
         if state is not None:
             labels = format_labels(topic=topic.name, topic_id=topic.id, partition=partition)
-            record_counts.append((labels, state.log_end_offset))
-            byte_counts.append((labels, state.appended_bytes))
+            is_new = (topic, partition) in exported.were_unused
+            record_counts.append((labels, 0 if is_new else state.log_end_offset))
+            byte_counts.append((labels, 0 if is_new else state.appended_bytes))
     text.counter(
         "redbroker_partition_appended_records_total",
         "Records that all writers have appended, including the markers that end transactions.",

@@ -14,14 +14,17 @@ from redbroker.admin.reports.queue_limits import load_limits
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.broker.metrics.cluster import write_groups, write_partitions, write_traffic, write_transactions
+from redbroker.broker.metrics.group_series import drop_unused_retries, sum_up_topics
 from redbroker.broker.metrics.tier import write_tiered_partitions
 from redbroker.engine.log.log import gather_results
+from redbroker.engine.log.survey import LogSurvey
 from redbroker.engine.tier.status import load_tier_status
 from redbroker.jobs.activity import load_running_jobs
 from redbroker.machines.transaction import Transaction
 from redbroker.metrics import Text, format_labels
 
 if TYPE_CHECKING:
+    from redbroker.broker.metrics.partition_series import ExportedPartitions, PartitionSeries
     from redbroker.broker.request_context import Broker
     from redbroker.engine import Engine
     from redbroker.engine.groups.lag import GroupLag
@@ -37,30 +40,37 @@ NUMBERS = re.compile(r"[0-9a-f-]{8,}|\d+")
 
 
 async def render_cluster_state(
-    broker: Broker, led_partitions: Sequence[tuple[Topic, int]], memory: RecentMemory
+    broker: Broker, led_partitions: Sequence[tuple[Topic, int]], memory: RecentMemory, series: PartitionSeries
 ) -> bytes:
     """Read the partitions, groups and transactions that this worker exports from Redis, and return their metrics.
 
-    The settings limit their numbers. The controller adds the totals of the cluster. A worker that is not registered
-    returns nothing.
+    The settings limit their numbers, but each group has its lag. The controller adds the totals of the cluster. A
+    worker that is not registered returns nothing.
     """
     engine = broker.engine
     settings = broker.settings
     workers = engine.workers
     if workers.node_id < 0 or not workers.live():  # this worker is not registered
         return b""
-    group_names = [name for name in list(engine.groups.group_list.summaries) if workers.owns(name)]
+    all_group_names = list(engine.groups.group_list.summaries)
+    group_names = [name for name in all_group_names if workers.owns(name)]
     transactional_ids = list(engine.transactions.maintained)
+    survey = LogSurvey(engine.log, engine.status)
+    await survey.skip_unwritten_retries(engine.topics.all(), all_group_names, process_count=len(workers.live()))
+    # Groups come first: a lag is too low if its log is read before its commit.
+    groups, summed_up_count = await _load_groups(broker, group_names, survey)
+    exported = await series.advance(survey, led_partitions, settings.metrics_partitions_max)
     left_out_counts = {
+        "offsets": summed_up_count,
         "partitions": max(0, len(led_partitions) - settings.metrics_partitions_max),
         "groups": max(0, len(group_names) - settings.metrics_groups_max),
         "transactional ids": max(0, len(transactional_ids) - settings.metrics_groups_max),
     }
 
     text = Text()
-    await _append_partitions(text, broker, led_partitions[: settings.metrics_partitions_max], memory)
+    await _append_partitions(text, broker, exported, memory)
     await asyncio.sleep(0)  # let requests run between the two large parts
-    await _append_groups(text, broker, select_diverse_names(group_names, settings.metrics_groups_max))
+    await _append_groups(text, broker, groups)
     exported_ids = select_diverse_names(transactional_ids, settings.metrics_groups_max)
     write_transactions(text, await _measure_open_transactions(engine, exported_ids))
     text.gauge(
@@ -91,18 +101,41 @@ def select_diverse_names(names: list[str], count_max: int) -> list[str]:
     return sorted(names, key=lambda name: ranks[name])[:count_max]
 
 
-async def _append_partitions(
-    text: Text, broker: Broker, partitions: Sequence[tuple[Topic, int]], memory: RecentMemory
-) -> None:
-    """Read and append the offsets, the memory and the tiered storage of partitions that this worker leads."""
+async def _load_groups(broker: Broker, names: list[str], survey: LogSurvey) -> tuple[dict[str, GroupLag], int]:
+    """Return what is exported of each group that can be read, and how many offsets have no series of their own.
+
+    A group beyond `metrics_partitions_max` or `metrics_groups_max` has one lag for each topic.
+    """
+    engine = broker.engine
+    detailed_names = set(select_diverse_names(names, broker.settings.metrics_groups_max))
+    offsets_left = broker.settings.metrics_partitions_max
+    summed_up_count = 0
+    groups = {}
+    for chunk in split_into_chunks(names, READS_AT_ONCE):
+        for name, result in zip(chunk, await engine.lags.read(chunk, survey=survey), strict=True):
+            if isinstance(result, KafkaError):
+                continue
+            group_lag = drop_unused_retries(result, survey.retry_topics)
+            offset_count = len(group_lag.partitions)
+            if name in detailed_names and offset_count <= offsets_left:
+                offsets_left -= offset_count
+            else:
+                summed_up_count += offset_count
+                group_lag = sum_up_topics(group_lag)
+            groups[name] = group_lag
+    return groups, summed_up_count
+
+
+async def _append_partitions(text: Text, broker: Broker, exported: ExportedPartitions, memory: RecentMemory) -> None:
+    """Append the offsets of partitions that this worker leads. Read and append their memory and tiered storage."""
     engine = broker.engine
     settings = broker.settings
     node_id = engine.workers.node_id
-    states = await engine.status.load_partitions(partitions)
-    write_partitions(text, partitions, states, node_id, kafka_names=settings.metrics_kafka_names)
-    write_traffic(text, partitions, states)
+    write_partitions(text, exported, node_id, kafka_names=settings.metrics_kafka_names)
+    write_traffic(text, exported)
 
-    estimates = await memory.estimate_bytes(partitions, states)
+    partitions = exported.partitions
+    estimates = await memory.estimate_bytes(partitions, exported.states)
     memory_bytes = []
     for (topic, partition), nbytes in zip(partitions, estimates, strict=True):
         if nbytes is not None:
@@ -116,20 +149,17 @@ async def _append_partitions(
     write_tiered_partitions(text, tiered_partitions, tier_states, settings, kafka_names=settings.metrics_kafka_names)
 
 
-async def _append_groups(text: Text, broker: Broker, names: list[str]) -> None:
-    """Read and append the lags, states, running jobs and limits of these groups. Skip those that cannot be read."""
-    settings = broker.settings
-    lags = await broker.engine.lags.read(names, partitions_max=settings.metrics_partitions_max)
-    readable_groups = {name: lag for name, lag in zip(names, lags, strict=True) if not isinstance(lag, KafkaError)}
-    write_groups(text, readable_groups, kafka_names=settings.metrics_kafka_names)
-    job_ages = await _measure_oldest_jobs(broker.engine, readable_groups)
+async def _append_groups(text: Text, broker: Broker, groups: Mapping[str, GroupLag]) -> None:
+    """Append the lags and states of these groups. Read and append their running jobs and limits."""
+    write_groups(text, groups, kafka_names=broker.settings.metrics_kafka_names)
+    job_ages = await _measure_oldest_jobs(broker.engine, groups)
     text.gauge(
         "redbroker_queue_running_seconds", "How long the oldest job runs that a process of the SDK has.", job_ages
     )
     text.gauge(
         "redbroker_queue_limited_jobs",
         "Jobs that wait because a limit is reached. The function is empty for the limit of the whole queue.",
-        await _count_limited_jobs(broker.engine, readable_groups),
+        await _count_limited_jobs(broker.engine, groups),
     )
 
 

@@ -18,9 +18,9 @@ from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.types import TopicPartition
 from redbroker.broker.metrics.cluster import write_janitor
 from redbroker.broker.metrics.cluster_state import render_cluster_state
+from redbroker.broker.metrics.partition_series import PartitionSeries
 from redbroker.broker.metrics.quorum import CopyCounts, write_kafka_health, write_quorum
 from redbroker.broker.metrics.redis import parse_replica_offsets, write_masters
 from redbroker.broker.metrics.tier import write_tier
@@ -50,6 +50,7 @@ class Exporter:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self._memory = RecentMemory(broker.engine.storage, broker.settings.key_prefix)
+        self._series = PartitionSeries()
         self._quorum_text = b""
         self._masters_text = b""
         self._state_text = b""
@@ -147,7 +148,7 @@ class Exporter:
             led_partitions = await engine.workers.find_led_partitions(engine.topics.all().values())
             self._masters_text = await render_masters(self._broker, masters, report, led_partitions, rejections)
             if any(masters.values()):  # otherwise the last known state stays
-                self._state_text = await render_cluster_state(self._broker, led_partitions, self._memory)
+                self._state_text = await render_cluster_state(self._broker, led_partitions, self._memory, self._series)
                 self._cached_s = time.monotonic()
         except KafkaError as error:
             self._is_redis_up = False
@@ -239,9 +240,9 @@ def count_copies(
             replicas = [replica for replica in replicas if replica in in_sync_by_master[address]]
         in_sync_counts[address] = 1 + len(replicas)  # the master is a copy, too
     for topic, partition in partitions:
-        log_key = PartitionKeys(engine.settings.key_prefix, TopicPartition(topic.name, partition)).log
-        slot = key_slot(log_key)
-        master_address = str(engine.storage.master_of(log_key))
+        key = PartitionKeys.states(engine.settings.key_prefix, topic.name) % partition
+        slot = key_slot(key)
+        master_address = str(engine.storage.master_of(key))
         yield CopyCounts(
             in_sync=in_sync_counts.get(master_address, 0),
             expected=1 + engine.durability.replicas(slot),

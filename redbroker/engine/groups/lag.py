@@ -29,6 +29,7 @@ from redbroker.engine.groups.group_types import find_partition_owners
 from redbroker.engine.groups.offsets import NO_COMMIT, Committed, parse_partition_field
 from redbroker.engine.health.status import AT_ONCE
 from redbroker.engine.log.log import Bounds, gather_results
+from redbroker.engine.log.survey import Extent, LogSurvey, Reached
 from redbroker.machines import reservation
 from redbroker.machines.group import Group
 from redbroker.machines.share_group import ShareGroup
@@ -194,10 +195,13 @@ class Lags:
         self._status = status
         self._renames = renames
 
-    async def read(self, names: Sequence[str], *, partitions_max: int | None = None) -> list[GroupLag | KafkaError]:
+    async def read(
+        self, names: Sequence[str], *, partitions_max: int | None = None, survey: LogSurvey | None = None
+    ) -> list[GroupLag | KafkaError]:
         """Return the lag of each group, in the order of `names`.
 
-        With `partitions_max`, only the first so many partitions of all groups together get a lag.
+        With `partitions_max`, only the first so many partitions of all groups together get a lag. Pass a `survey` if
+        other parts of your report need the same logs.
         """
         results: list[GroupLag | KafkaError] = []
         readings: list[Reading] = []
@@ -212,7 +216,7 @@ class Lags:
         if partitions_max is not None:
             del readings[partitions_max:]
 
-        lags = await self._load_offset_lags(readings)
+        lags = await self._load_offset_lags(readings, survey or LogSurvey(self._logs, self._status))
         counts = await self._count_visible_records(readings, lags)
         now_ms = time.time() * 1000
         for reading, lag in zip(readings, lags, strict=True):
@@ -242,16 +246,18 @@ class Lags:
             if new_name and isinstance(lag, Lag):
                 lags[partition] = lag._replace(records=0, seconds=0.0, renamed_to=new_name)
 
-    async def _load_offset_lags(self, readings: Sequence[Reading]) -> list[Lag | KafkaError]:
+    async def _load_offset_lags(self, readings: Sequence[Reading], survey: LogSurvey) -> list[Lag | KafkaError]:
         """Return the lag in offsets for each of the `readings`, which are pairs of a group and a partition.
 
         This loads the log bounds of each partition once, and the progress of the share groups.
         """
-        partitions = list(dict.fromkeys((reading.topic, reading.partition) for reading in readings))
-        bounds: dict[tuple[Topic, int], Bounds | KafkaError] = {}
-        for partition_chunk in split_into_chunks(partitions, AT_ONCE):
-            chunk_bounds = await self._logs.bounds(partition_chunk, fail_fast=True)
-            bounds.update(zip(partition_chunk, chunk_bounds, strict=True))
+        reached: dict[tuple[Topic, int], Reached] = {}
+        for reading in readings:
+            partition = (reading.topic, reading.partition)
+            offset, epoch = reached.get(partition, Reached())
+            commit = reading.committed
+            reached[partition] = Reached(max(offset, commit.offset), max(epoch, commit.leader_epoch))
+        bounds = await survey.load_extents(reached)
 
         shares = [reading.share for reading in readings if reading.share]
         states: dict[SharePartition, ShareState | KafkaError] = {}
@@ -311,7 +317,7 @@ class Lags:
         return group_lag, readings
 
     def _compute_lag(
-        self, reading: Reading, bounds: Bounds | KafkaError, state: ShareState | KafkaError | None
+        self, reading: Reading, bounds: Extent | KafkaError, state: ShareState | KafkaError | None
     ) -> Lag | KafkaError:
         """Return the lag of a partition in offsets, without its age. Pass on an error in `bounds` or `state`."""
         if isinstance(bounds, KafkaError):
@@ -351,7 +357,7 @@ def _list_retry_topics(topics: Collection[str], group: str, existing: Container[
     return [name for name in names if name in existing]
 
 
-def find_first_unread_offset(committed: Committed, log: Bounds) -> int:
+def find_first_unread_offset(committed: Committed, log: Bounds | Extent) -> int:
     """Return the offset where the lag begins: the committed one, limited to the offsets that the log has."""
     return min(max(committed.offset, log.log_start_offset), log.high_watermark)
 

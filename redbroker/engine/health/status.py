@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition, split_into_chunks
+from redbroker.engine.health.unwritten import find_unwritten_retries
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.scripts import script
 from redbroker.engine.storage import parse_info
@@ -42,6 +43,7 @@ FIELDS = (
     "first",
     "tiered_written",
     "first_written",
+    "confirmed",
 )
 """The fields of a partition's state hash that `PartitionStatus` needs."""
 
@@ -53,6 +55,7 @@ class PartitionStatus(NamedTuple):
 
     `nbytes` is the size in Redis, and `bucket_bytes` that in the bucket. Both can have the same records.
     `appended_bytes` is the size of all batches that were ever appended, also of those that are deleted.
+    `is_confirmed` is False if the stored high watermark is behind the log end.
     """
 
     log_start_offset: int
@@ -63,6 +66,7 @@ class PartitionStatus(NamedTuple):
     newest_ms: int
     bucket_bytes: int = 0
     appended_bytes: int = 0
+    is_confirmed: bool = True
 
 
 class RecordCount(NamedTuple):
@@ -100,13 +104,27 @@ class ClusterStatus:
 
     async def load_partitions(self, partitions: Sequence[tuple[Topic, int]]) -> list[PartitionStatus | None]:
         """Return the status of each partition, or None if it cannot be read."""
+        statuses = await self.try_partitions(partitions, fail_fast=False)
+        return [None if isinstance(status, KafkaError) else status for status in statuses]
+
+    async def try_partitions(
+        self, partitions: Sequence[tuple[Topic, int]], *, fail_fast: bool
+    ) -> list[PartitionStatus | KafkaError | None]:
+        """Return the status of each partition, the error of Redis, or None if its state is missing or damaged."""
 
         def request_state(partition: tuple[Topic, int]) -> asyncio.Future[Any]:
-            key = self._build_keys(*partition).state
-            return self._storage.call(key, "HMGET", key, *FIELDS)
+            topic, index = partition
+            key = PartitionKeys.states(self._prefix, topic.name) % index
+            return self._storage.call(key, "HMGET", key, *FIELDS, fail_fast=fail_fast)
 
-        replies = await _request_in_chunks(partitions, request_state)
-        return [_parse_partition_status(topic, reply) for (topic, _), reply in zip(partitions, replies, strict=True)]
+        statuses: list[PartitionStatus | KafkaError | None] = []
+        for (topic, _), reply in zip(partitions, await _request_in_chunks(partitions, request_state), strict=True):
+            statuses.append(reply if isinstance(reply, KafkaError) else _parse_partition_status(topic, reply))
+        return statuses
+
+    async def find_unwritten_retries(self, read_count: int) -> set[TopicPartition]:
+        """Return partitions of retry topics that never had a record, if that costs less than `read_count` reads."""
+        return await find_unwritten_retries(self._storage, self._prefix, read_count)
 
     async def count_records(
         self, ranges: Sequence[tuple[Topic, int, int, int]], calls_max: int = COUNT_CALLS_MAX
@@ -129,7 +147,7 @@ class ClusterStatus:
             uncounted = {}
             replies = await _request_in_chunks(list(requested.values()), self._request_count)
             for (index, offsets), reply in zip(requested.items(), replies, strict=True):
-                if reply is None:
+                if isinstance(reply, KafkaError):
                     counts[index] = None
                     continue
                 records, next_offset, header = reply
@@ -160,7 +178,8 @@ class ClusterStatus:
         replies = dict(zip(ended_calls, await _gather_replies(list(ended_calls)), strict=True))
         statuses: dict[str, MasterStatus | None] = {}
         for address, call in calls.items():
-            if reply := replies.get(call):
+            reply = replies.get(call)
+            if reply and not isinstance(reply, KafkaError):
                 statuses[address] = MasterStatus(response_times_s[address], self._parse_master_info(address, reply))
             else:
                 statuses[address] = None
@@ -186,13 +205,15 @@ class ClusterStatus:
         return PartitionKeys(self._prefix, TopicPartition(topic.name, partition))
 
 
-def _parse_partition_status(topic: Topic, fields: Sequence[bytes | None] | None) -> PartitionStatus | None:
+def _parse_partition_status(topic: Topic, fields: Sequence[bytes | None]) -> PartitionStatus | None:
     """Parse the values of `FIELDS`. Return None if they are missing, damaged, or of another topic with this name."""
-    if fields is None or fields[0] != topic.hex:  # the first field is the topic id
+    if fields[0] != topic.hex:  # the first field is the topic id
         return None
     try:
         start, end, epoch, written, trimmed, batches, newest_ms = (int(field or 0) for field in fields[1:8])
-        first, copied_written, first_written = (None if field is None else int(field) for field in fields[8:])
+        first, copied_written, first_written = (None if field is None else int(field) for field in fields[8:11])
+        confirmed = fields[11]  # `<offset> <written>`; missing if nothing was appended since the log has replicas
+        is_confirmed = not confirmed or int(confirmed.partition(b" ")[0]) >= end
     except ValueError:
         return None
     if first is not None:  # older records are in the bucket
@@ -208,6 +229,7 @@ def _parse_partition_status(topic: Topic, fields: Sequence[bytes | None] | None)
         newest_ms=newest_ms,
         bucket_bytes=bucket_bytes,
         appended_bytes=written,
+        is_confirmed=is_confirmed,
     )
 
 
@@ -222,7 +244,7 @@ def _parse_first_timestamp(header: bytes | None) -> int | None:
 
 
 async def _request_in_chunks(items: Sequence[T], request: Callable[[T], asyncio.Future[Any]]) -> list[Any]:
-    """Send a request for each item, `AT_ONCE` at a time. Return the replies, with None for each KafkaError."""
+    """Send a request for each item, `AT_ONCE` at a time. Return the reply or the KafkaError of each."""
     replies: list[Any] = []
     for chunk in split_into_chunks(items, AT_ONCE):
         replies += await _gather_replies([request(item) for item in chunk])
@@ -230,9 +252,9 @@ async def _request_in_chunks(items: Sequence[T], request: Callable[[T], asyncio.
 
 
 async def _gather_replies(calls: Sequence[asyncio.Future[Any]]) -> list[Any]:
-    """Wait for all calls and return their replies, with None for each KafkaError. Other errors are raised."""
+    """Wait for all calls, and return the reply or the KafkaError of each. Other errors are raised."""
     replies = await asyncio.gather(*calls, return_exceptions=True)
     for reply in replies:
         if isinstance(reply, BaseException) and not isinstance(reply, KafkaError):
             raise reply
-    return [None if isinstance(reply, KafkaError) else reply for reply in replies]
+    return replies

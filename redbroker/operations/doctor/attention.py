@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.dead_letters import DeadLetterRow
     from redbroker.admin.reports.services import LinkRow, OutboxRow, ServiceMap, ServiceRow
     from redbroker.engine import Engine
+    from redbroker.engine.log.survey import LogSurvey
 
 NAMES_MAX = 3
 ERROR_LOCATION = re.compile(r" \(\S+:\d+ in [^()]+\)$")
@@ -57,21 +58,33 @@ UNREADABLE = Incident(
 )
 
 
-async def load_incidents(engine: Engine) -> list[Incident]:
+async def load_incidents(engine: Engine, survey: LogSurvey) -> list[Incident]:
     """Return the incidents of the whole cluster. If something cannot be read, the last one is `UNREADABLE`."""
-    request = ReportRequest()
     try:
         if await engine.storage.rejections(PROBE_WAIT_S):
             return []  # no process can report that it runs, so all services would seem to have stopped
-        facts = await load_service_facts(engine)
-        dead_letters = await load_open_dead_letters(engine, request)
+        await engine.topics.reload()
+        names = [group.name for group in await engine.groups.list()]
+        lags = await engine.lags.read(names, survey=survey)
+        facts = await load_service_facts(engine, dict(zip(names, lags, strict=True)))
+        dead_letters = await _load_dead_letters(engine, survey)
     except KafkaError:
         return [UNREADABLE]
-    service_map = build_service_map(facts, dead_letters, request)
+    service_map = build_service_map(facts, dead_letters, ReportRequest())
     incidents = [*find_service_incidents(service_map), *find_dead_letter_incidents(dead_letters)]
     if service_map["unreadable_groups"] or any(link["error"] for link in service_map["links"]):
         incidents.append(UNREADABLE)
     return incidents
+
+
+async def _load_dead_letters(engine: Engine, survey: LogSurvey) -> list[DeadLetterRow]:
+    """Return all open dead letters, without searching the topics that the survey shows to be empty."""
+    partitions = [(topic, index) for topic in engine.topics.all().values() for index in range(topic.partitions)]
+    searched_topics = set()
+    for (topic, _), status in zip(partitions, await survey.load_statuses(partitions), strict=True):
+        if status is None or status.log_end_offset > status.log_start_offset:
+            searched_topics.add(topic.name)
+    return await load_open_dead_letters(engine, ReportRequest(allows=lambda _, topic: topic in searched_topics))
 
 
 def find_service_incidents(service_map: ServiceMap) -> list[Incident]:

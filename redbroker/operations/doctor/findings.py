@@ -8,7 +8,9 @@ from dataclasses import replace
 from typing import TYPE_CHECKING, NotRequired, TypedDict
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.timeouts import timeout
 from redbroker.engine import Engine
+from redbroker.engine.log.survey import LogSurvey
 from redbroker.engine.redis.checks import Finding
 from redbroker.engine.redis.exposure import check_exposure
 from redbroker.engine.redis.inspection import check_memory, check_quorum, inspect
@@ -18,6 +20,7 @@ from redbroker.operations.doctor.attention import Incident, load_incidents
 from redbroker.operations.doctor.exposure import RENEWAL_FIX, check_workers, find_expiring_certificates
 from redbroker.operations.doctor.lost_records import (
     ADVICE,
+    CHECK_S,
     FORGET_COMMAND,
     find_losses,
     list_lost_partitions,
@@ -86,9 +89,10 @@ async def examine(
             if bucket_url:
                 facts["bucket"] = bucket_url
             findings += tier_findings
-            findings = await _check_losses(facts, engine) + findings
+            survey = await _begin_survey(engine)
+            findings = await _check_losses(facts, engine, survey) + findings
             if finds_incidents:
-                facts["attention"] = await load_incidents(engine)
+                facts["attention"] = await load_incidents(engine, survey)
     except KafkaError as failure:
         facts["masters"], findings = await _check_servers_only(settings)
         sentence, _, fix = failure.message.partition("; fix: ")
@@ -148,10 +152,20 @@ async def _check_cluster(engine: Engine, settings: Settings) -> list[Finding]:
     return findings
 
 
-async def _check_losses(facts: StorageFacts, engine: Engine) -> list[Finding]:
+async def _begin_survey(engine: Engine) -> LogSurvey:
+    """Return the survey that the checks of lost records, lags and dead letters share."""
+    survey = LogSurvey(engine.log, engine.status)
+    with contextlib.suppress(KafkaError, TimeoutError):  # a master that fails has a finding of its own
+        async with timeout(CHECK_S):
+            groups = await engine.groups.list()
+            await survey.skip_unwritten_retries(engine.topics.all(), [group.name for group in groups])
+    return survey
+
+
+async def _check_losses(facts: StorageFacts, engine: Engine, survey: LogSurvey) -> list[Finding]:
     """Add the known losses of records to the facts. Return one finding for all of them, if there are any."""
     try:
-        losses = await find_losses(engine)
+        losses = await find_losses(engine, survey)
     except KafkaError:  # Redis fails, or lacks a command. The findings of the other checks say that
         return []
     facts["losses"] = [loss._asdict() for loss in losses]

@@ -14,6 +14,7 @@ from redbroker.engine.health.losses import SHOWN_DAYS, Loss
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
+    from redbroker.engine.log.survey import LogSurvey
 
 CHECK_S = 5.0
 NAMED_MAX = 10
@@ -25,7 +26,7 @@ ADVICE = (
 )
 
 
-async def find_losses(engine: Engine) -> list[Loss]:
+async def find_losses(engine: Engine, survey: LogSurvey | None = None) -> list[Loss]:
     """Return the reported losses, the newest first, after looking for more in the commits of all groups.
 
     Reading the lag shows the engine each commit and its log. That finds a loss which no running process has seen.
@@ -33,7 +34,7 @@ async def find_losses(engine: Engine) -> list[Loss]:
     with contextlib.suppress(KafkaError, TimeoutError):  # a master that fails has a finding of its own
         async with timeout(CHECK_S):
             groups = await engine.groups.list()
-            await engine.lags.read([group.name for group in groups], partitions_max=PARTITIONS_MAX)
+            await engine.lags.read([group.name for group in groups], partitions_max=PARTITIONS_MAX, survey=survey)
     await engine.log.loss_watch.finish(CHECK_S)
     return await engine.log.losses.read()
 

@@ -1,0 +1,49 @@
+"""Chooses the series of partitions. One of a retry topic has only its end offset until it gets its first record."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Sequence
+from typing import TYPE_CHECKING, NamedTuple
+
+if TYPE_CHECKING:
+    from redbroker.engine.health.status import PartitionStatus
+    from redbroker.engine.log.survey import LogSurvey
+    from redbroker.engine.metadata.topic import Topic
+
+
+class ExportedPartitions(NamedTuple):
+    """The partitions of one scrape.
+
+    partitions   those with all series
+    states       one for each of `partitions`; None if it could not be read
+    unused       those of retry topics that never had a record
+    were_unused  those that were unused in the scrape before. Their counters are exported as 0 once, because
+                 `increase()` and `rate()` do not count the first value of a series
+    """
+
+    partitions: Sequence[tuple[Topic, int]]
+    states: Sequence[PartitionStatus | None]
+    unused: Sequence[tuple[Topic, int]]
+    were_unused: Container[tuple[Topic, int]]
+
+
+class PartitionSeries:
+    """Remembers from one scrape to the next which partitions are unused."""
+
+    def __init__(self) -> None:
+        self._unused: set[tuple[Topic, int]] = set()
+
+    async def advance(
+        self, survey: LogSurvey, led_partitions: Sequence[tuple[Topic, int]], count_max: int
+    ) -> ExportedPartitions:
+        """Read up to `count_max` partitions for the next scrape. The unused ones are the first to be left out."""
+        retries = [(topic, index) for topic, index in led_partitions if topic.name in survey.retry_topics]
+        unused = []
+        for partition, state in zip(retries, await survey.load_statuses(retries), strict=True):
+            if state is not None and state.log_end_offset == 0:
+                unused.append(partition)
+        were_unused = self._unused
+        self._unused = set(unused)
+        partitions = [partition for partition in led_partitions if partition not in self._unused][:count_max]
+        states = await survey.load_statuses(partitions)
+        return ExportedPartitions(partitions, states, unused[: count_max - len(partitions)], were_unused)
