@@ -13,6 +13,7 @@ A benchmark is here because the manual has its figure.
     growth/          the workloads of the table of growth
     harness.py       runs all workloads in rounds, and computes the statistics
     report.py        writes the table on the terminal and the JSON file; page.py writes docs/internals/benchmarks.md
+    fleet_tables.py  the tables about services in docs/internals/large-clusters.md
     scale/           simulates the large clusters of docs/internals/large-clusters.md
 
 The benchmarks are not installed with the package. Of RedBroker, they import only what they measure.

@@ -38,7 +38,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--output", type=Path, metavar="FILE", help="write the results to this file")
     parser.add_argument("--note", default="", help="a note to store with the results")
     parser.add_argument(
-        "--docs", action="store_true", help="only write the newest results to docs/internals/benchmarks.md"
+        "--docs", action="store_true", help="only write the newest results to the pages in docs/internals"
     )
     return parser.parse_args(arguments)
 

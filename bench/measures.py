@@ -6,7 +6,7 @@ to `baseline` (`ratio_at_least`, `ratio_at_most`), to Apache Kafka, or to the co
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from operator import ge, le
 
@@ -110,7 +110,44 @@ ONE_SEND = (
     Measure("one_send_script_time", "a script that sends one job and ends", "ms", ratio_at_most=1.0, baseline="celery"),
     Measure("one_send_script_memory", "the peak memory of this script", "MB", 1, ratio_at_most=1.0, baseline="celery"),
 )
+FLEET_SIZES = ("small", "large")
+FLEET_PROCESSES = {"elected": "the elected process", "sender": "each other sender", "pod": "a pod with 10 handlers"}
+FLEET_COSTS = {
+    "commands": "commands a second",
+    "meta_commands": "commands a second to the master with the metadata",
+    "connections": "open connections to that master",
+    "connects": "new connections a minute",
+}
+FLEET_TARGETS = {"sender_commands": 1, "pod_commands": 80} | {f"{kind}_connects": 0 for kind in FLEET_PROCESSES}
+FLEET_ROWS = (
+    *(
+        Measure(f"{kind}_{cost}", title, unit, 1, at_most=FLEET_TARGETS.get(f"{kind}_{cost}"))
+        for kind, title in FLEET_PROCESSES.items()
+        for cost, unit in FLEET_COSTS.items()
+    ),
+    Measure("series", "a topic whose `Retry()` and `dlq=` were never needed", "series", at_most=120),
+    Measure("first_scrape", "the first scrape of a worker", "commands"),
+    Measure("scrape", "the next scrape", "commands"),
+    Measure("doctor", "`redbroker doctor`", "commands"),
+    Measure("describe", "`redbroker group describe`", "commands"),
+)
+"""Each is measured at both sizes."""
+FLEET_COMPARISONS = (
+    Measure("fleet_maintenance_1", "retention runs each second, with 1 process", "commands a second"),
+    Measure("fleet_maintenance_8", "the same with 8 processes", "commands a second"),
+    Measure("fleet_one_group_deploy", "replacing a pod whose group reads 12 topics", "kB written"),
+    Measure("fleet_many_groups_deploy", "the same with a group for each topic", "kB written"),
+)
+FLEET = (
+    *(
+        replace(row, name=f"fleet_{size}_{row.name}", title=f"{size}: {row.title}")
+        for row in FLEET_ROWS
+        for size in FLEET_SIZES
+    ),
+    *FLEET_COMPARISONS,
+)
 ALL = (
+    *FLEET,
     *ONE_SEND,
     Measure("one_send_append_time", "time in Redis for one append", "µs", 1),
     Measure("one_send_append_ratio", "the same / a bare script with the same commands", "×", 2, at_most=1.6),

@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from bench.contenders import BASELINE
+from bench.fleet_tables import format_fleet_tables
 from bench.growth.rows import ROWS
 from bench.kafka import KAFKA
 from bench.libraries import QUEUES
@@ -24,6 +25,7 @@ from bench.measures import (
 from bench.report import RESULTS, growth_rows, growth_table, number
 
 DOCS = Path(__file__).parent.parent / "docs" / "internals" / "benchmarks.md"
+LARGE_CLUSTERS = DOCS.with_name("large-clusters.md")
 BEGIN = "<!-- results: begin -->"
 END = "<!-- results: end -->"
 CLEAR = 1.1
@@ -133,15 +135,22 @@ class Newest(NamedTuple):
     contenders: dict[str, Any]
 
 
-def write(path: Path = DOCS) -> None:
-    """Write the newest results between the two marks in docs/internals/benchmarks.md."""
-    head, rest = path.read_text().split(BEGIN)
-    path.write_text(f"{head}{BEGIN}\n{markdown()}\n{END}{rest.split(END)[1]}")
+def write() -> None:
+    """Write the newest results between the two marks of each page."""
+    tables_by_page = {DOCS: markdown(), LARGE_CLUSTERS: format_fleet_tables(load_runs())}
+    for path, tables in tables_by_page.items():
+        head, rest = path.read_text().split(BEGIN)
+        path.write_text(f"{head}{BEGIN}\n{tables}\n{END}{rest.split(END)[1]}")
+
+
+def load_runs() -> list[Run]:
+    """Read the files of bench/results, the oldest first."""
+    return sorted((json.loads(path.read_text()) for path in RESULTS.glob("*.json")), key=lambda run: str(run["date"]))
 
 
 def markdown() -> str:
     """The tables, and the machines of their runs. A new row of `OTHERS` appears with its first result."""
-    runs = sorted((json.loads(path.read_text()) for path in RESULTS.glob("*.json")), key=lambda run: str(run["date"]))
+    runs = load_runs()
     kafka = {name: newest(runs, name, KAFKA, "dev") for name in BESIDE_KAFKA}
     others = {name: newest(runs, name, "valkey") for name in OTHERS if any(name in run["measures"] for run in runs)}
     growth = {name: Newest(run, found) for run in runs for name, found in growth_rows(run["measures"]).items()}

@@ -1,7 +1,7 @@
 """The workloads. Each starts a contender without data, runs clients, and returns one `Sample` per measure."""
 
 from bench.growth.running import GROWTH
-from bench.workloads import beside_kafka, distance, one_send, queues, remote, sdk, secure, tiering, voters
+from bench.workloads import beside_kafka, distance, fleet, one_send, queues, remote, sdk, secure, tiering, voters
 
 WORKLOADS = (
     *beside_kafka.ALL,
@@ -13,6 +13,7 @@ WORKLOADS = (
     *secure.ALL,
     *tiering.ALL,
     *voters.ALL,
+    *fleet.ALL,
     *GROWTH,
 )
 """The most important come first, in case a run is stopped."""
