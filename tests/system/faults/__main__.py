@@ -24,6 +24,7 @@ from tests.system.faults import services
 from tests.system.faults.apart import NotPermitted, a_network
 from tests.system.faults.checker import Policy
 from tests.system.faults.disk import a_disk
+from tests.system.faults.elected.run import describe_result, run_elected
 from tests.system.faults.lossy import LOSSY_SETUPS
 from tests.system.faults.mishaps.checker import check
 from tests.system.faults.mishaps.run import describe_ending, run_mishaps
@@ -54,6 +55,7 @@ def long_run(
     cache: Annotated[bool, typer.Option("--cache", help="A neighbour keeps Redis full (volatile-lru).")] = False,
     lossy: Annotated[Lossy | None, typer.Option(help="Services on a storage that loses records.")] = None,
     mishaps: Annotated[bool, typer.Option("--mishaps", help="Four services with PostgreSQL, and mishaps.")] = False,
+    elected: Annotated[bool, typer.Option("--elected", help="No workers; the elected process fails.")] = False,
     alone: Annotated[bool, typer.Option("--alone", help="One fault at a time, to measure its pause.")] = False,
     watermark: Annotated[bool, typer.Option(help="Forbid reads of what a failover takes back.")] = True,
     load: Annotated[Load, typer.Option(help="Which clients work.")] = Load("all"),  # noqa: B008
@@ -73,9 +75,11 @@ def long_run(
         sys.exit("--lossy has its own servers, clients and faults; fix: leave out the options that choose others")
     if mishaps and (lossy or chooses_servers):
         sys.exit("--mishaps has its own servers, clients and faults; fix: leave out the options that choose others")
+    if elected and (mishaps or lossy or chooses_servers or redis):
+        sys.exit("--elected has its own servers, clients and faults; fix: leave out the options that choose others")
     if release and not (lossy or mishaps):
         sys.exit("--release needs --lossy or --mishaps; fix: add one, or use --from for a rolling update")
-    if os.environ.get("REQUIRE_TOOLS") == "1" and not (old or lossy or mishaps):
+    if os.environ.get("REQUIRE_TOOLS") == "1" and not (old or lossy or mishaps or elected):
         require_all_faults()
     logging.basicConfig(format="%(asctime)s %(message)s", datefmt="%H:%M:%S")
     logging.getLogger("tests.system.faults").setLevel(logging.INFO)
@@ -86,6 +90,8 @@ def long_run(
     history = out / f"{number}.jsonl"
     report = out / f"{number}.html"
     history.unlink(missing_ok=True)
+    if elected:
+        sys.exit(report_elected(number, 60 * minutes, history))
     plan = Plan(
         seed=number,
         seconds=60 * minutes,
@@ -138,6 +144,13 @@ def report_mishaps(seed: int, seconds: float, folder: Path, version: Version) ->
     ending = run_mishaps(seed, seconds, folder, version)
     print(f"seed {seed}:", "\n".join(describe_ending(ending, folder)))
     return 1 if check(ending) else 0
+
+
+def report_elected(seed: int, seconds: float, history: Path) -> int:
+    """Kill and freeze the elected process, print the report, and return the exit code."""
+    checker = run_elected(seed, seconds, history)
+    print(f"seed {seed} ({history}):", "\n".join(describe_result(checker)))
+    return 0 if checker.verdict.valid else 1
 
 
 def require_all_faults() -> None:

@@ -54,6 +54,8 @@ KINDS = {
     "confluent-members": "queue_clients.confluent_members",
     "engine-members": "queue_clients.engine_members",
     "sdk-members": "queue_clients.sdk_members",
+    "electable-sender": "elected.clients.send_records",
+    "electable-service": "elected.clients.run_jobs",
 }
 """The function of each kind."""
 
@@ -86,7 +88,7 @@ def main(
         place.stop.set()
 
     threading.Thread(target=wait_for_end, daemon=True).start()
-    module, _, function = KINDS[kind.removeprefix(REMOTE)].partition(".")
+    module, _, function = KINDS[kind.removeprefix(REMOTE)].rpartition(".")
     run = getattr(importlib.import_module(f"tests.system.faults.{module}"), function)
     if asyncio.iscoroutinefunction(run):
         asyncio.run(run(place))
