@@ -23,6 +23,7 @@ from redbroker.console.checkup import Checkup
 from redbroker.console.context import Console
 from redbroker.console.history import History
 from redbroker.engine.interface import require_redis
+from redbroker.engine.startup import preload_reading
 from redbroker.operations.records.schema_values import SchemaValues
 
 if TYPE_CHECKING:
@@ -119,6 +120,7 @@ async def open_application(
     settings: Settings, *, may_change: bool, secret: str = "", of_worker: bool = False
 ) -> AsyncIterator[ASGIApp]:
     """Open the storage, and yield the application. Meanwhile, background tasks keep current what the pages use."""
+    preload_reading()
     connection = Connection(settings)
     connection.api = "console"
     async with connection:
