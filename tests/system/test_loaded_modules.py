@@ -18,14 +18,32 @@ THEIR_DEPENDENCIES = {"annotated_types", "idna", "importlib_metadata", "sniffio"
 """Which of these are loaded depends on the versions of the libraries."""
 
 SENDER_PACKAGES = """
-    app app.calls app.declarations app.handlers app.hosting app.jobs app.jobs.limits app.jobs.values app.sending
-    app.streams app.topics app.values base client client.consumer client.producer engine engine.audit engine.groups
-    engine.health engine.janitor engine.log engine.metadata engine.redis engine.redis.routing engine.redis.service
-    engine.shares engine.streams engine.tier engine.transactions jobs machines metrics security settings
-    settings.kafka_configs streams streams.state streams.state.values wire
+    app app.calls app.declarations app.hosting app.jobs app.jobs.values app.sending app.topics app.values base client
+    client.producer engine engine.audit engine.health engine.log engine.metadata engine.redis engine.redis.routing
+    engine.redis.service engine.shares jobs metrics settings settings.kafka_configs wire
 """
-"""The packages of RedBroker from which a sender loads modules."""
-HANDLER_PACKAGES = f"{SENDER_PACKAGES} admin admin.reports streams.run streams.run.tasks"
+"""The packages of RedBroker whose modules a sender may load, except `NOT_OF_SENDERS`."""
+SENDER_MODULES = {
+    "app.handlers": "batch_context event_group handler_inbox subscription",
+    "app.jobs.limits": "job_keys parsing",
+    "app.streams": "distant_stores",
+    "client.consumer": "config",
+    "engine.groups": "errors service_reporter service_reports",
+    "engine.janitor": "election intervals",
+    "engine.roles": "candidate writing",
+    "engine.tier": "listing loads lru_cache objects relay searching",
+    "machines": "member_label producer_epoch",
+    "security": "addresses",
+    "streams": "state",
+    "streams.state": "values",
+    "streams.state.values": "any_value serdes windowed_key",
+}
+"""All that a sender loads from other packages."""
+SENDER_MODULES_MAX = 350
+"""A script that sends one job spends most of its time on imports."""
+HANDLER_PACKAGES = f"""
+    {SENDER_PACKAGES} {" ".join(SENDER_MODULES)} admin admin.reports engine.transactions streams.run streams.run.tasks
+"""
 
 OF_HANDLERS = {
     "opentelemetry.trace",
@@ -34,10 +52,18 @@ OF_HANDLERS = {
     "redbroker.wire.schema",
     "re2",
     "redbroker.app.handlers.runner",
+    "redbroker.app.sending.result_buffer",
     "redbroker.client.consumer.consumer",
 }
 OF_JOBS = {"redbroker.app.jobs.runner", "redbroker.app.calls.processes.template"}
 OF_WORKERS = {"redbroker.engine.tier.copying", "redbroker.engine.tier.reading"}
+OF_RUNNERS = {
+    "redbroker.app.calls.chain",
+    "redbroker.app.jobs.failure_callbacks",
+    "redbroker.engine.redis.routing.presence",
+    "redbroker.engine.shares.dead_letters",
+}
+NOT_OF_SENDERS = OF_HANDLERS | OF_JOBS | OF_WORKERS | OF_RUNNERS
 
 APP = """
 import asyncio, sys
@@ -79,17 +105,35 @@ def list_loaded_modules(program: str, server: Server) -> set[str]:
     return set(run_program(f"{APP}{program}\nprint(*set(sys.modules) - before)", server.url).split())
 
 
-def check_packages(modules: set[str], libraries: set[str], packages: str) -> None:
+def check_libraries(modules: set[str], libraries: set[str]) -> None:
     top_names = {name.partition(".")[0] for name in modules if not name.startswith("_")}
     assert top_names - sys.stdlib_module_names - THEIR_DEPENDENCIES <= {"redbroker", *libraries}
-    own_names = {name.removeprefix("redbroker.") for name in modules if name.startswith("redbroker.")}
-    assert {name.rpartition(".")[0] for name in own_names if "." in name} == set(packages.split())
 
 
-def test_a_sender_loads_no_runners_although_it_declares_their_functions(valkey: Server) -> None:
-    modules = list_loaded_modules(f"{HANDLER}{JOB}numbers.blocking.send(1)\ndivide.blocking.send(1)", valkey)
-    check_packages(modules, LIBRARIES, SENDER_PACKAGES)
-    assert not modules & (OF_HANDLERS | OF_JOBS | OF_WORKERS)
+def group_by_package(modules: set[str]) -> dict[str, str]:
+    """Return the modules of RedBroker in the form of `SENDER_MODULES`."""
+    names_by_package: dict[str, list[str]] = {}
+    for module in sorted(modules):
+        package, _, name = module.rpartition(".")
+        if package.startswith("redbroker."):
+            names_by_package.setdefault(package.removeprefix("redbroker."), []).append(name)
+    return {package: " ".join(names) for package, names in names_by_package.items()}
+
+
+def test_a_sender_loads_no_other_role_although_it_declares_handlers_and_jobs(valkey: Server) -> None:
+    program = f"{HANDLER}{JOB}numbers.blocking.send(1)\ndivide.blocking.send(1)"
+    first_modules = list_loaded_modules(program, valkey)
+    assert "redbroker.engine.roles.reading" in first_modules  # it creates the group of the new queue
+    assert not first_modules & {"redbroker.app.handlers.runner", *OF_JOBS, *OF_WORKERS}
+
+    modules = list_loaded_modules(program, valkey)
+    check_libraries(modules, LIBRARIES)
+    assert not modules & NOT_OF_SENDERS
+    names_by_package = group_by_package(modules)
+    for package in SENDER_PACKAGES.split():
+        del names_by_package[package]
+    assert names_by_package == SENDER_MODULES
+    assert sum(name.startswith("redbroker.") for name in modules) <= SENDER_MODULES_MAX
 
 
 def test_a_sender_imports_what_it_needs_later(valkey: Server) -> None:
@@ -135,12 +179,13 @@ os.wait()
 
 def test_a_plain_handler_loads_its_runner_at_the_start_and_no_other(valkey: Server) -> None:
     modules = list_loaded_modules(HANDLER + SUCCEED_AND_FAIL, valkey)
-    check_packages(modules, {*LIBRARIES, "anyio", "re2"}, HANDLER_PACKAGES)
+    check_libraries(modules, {*LIBRARIES, "anyio", "re2"})
+    assert set(group_by_package(modules)) == set(HANDLER_PACKAGES.split())
     assert modules & (OF_HANDLERS | OF_JOBS | OF_WORKERS) == OF_HANDLERS
 
 
 def test_a_queue_loads_its_runner_at_the_start(valkey: Server) -> None:
-    assert list_loaded_modules(JOB + SUCCEED_AND_FAIL, valkey) >= OF_JOBS
+    assert list_loaded_modules(JOB + SUCCEED_AND_FAIL, valkey) >= OF_JOBS | OF_RUNNERS
 
 
 def test_the_first_query_of_an_app_without_streams_imports_nothing(valkey: Server) -> None:
