@@ -10,6 +10,7 @@ about one group looks at all other topics.
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
@@ -140,17 +141,20 @@ def _has_jobs(engine: Engine, topic: str) -> bool:
 
 async def _load_topic_rows(engine: Engine, topic: Topic, memory: _Memory) -> list[DeadLetterRow]:
     """Return the rows of one topic, and note in `memory` what was read. An ordinary topic has no rows."""
-    results = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)], fail_fast=True)
-    logs = [value_or_raise(result) for result in results]
-    if all(log.high_watermark == log.log_start_offset for log in logs):
-        return []
     queue = topic.name.removesuffix(".dlq")
     configs = engine.topics.configs
-    if configs.is_queue(queue) and configs.get_dead_letter_topic(queue) == topic.name:
+    is_of_queue = configs.is_queue(queue) and configs.get_dead_letter_topic(queue) == topic.name
+    if topic not in memory.scans:
+        newest_log = await _find_newest_log(engine, topic)
+        if newest_log is None:
+            return []
+        if not is_of_queue and not await _ends_with_dead_letter(engine, topic, *newest_log):
+            memory.ordinary_until_s[topic] = time.monotonic() + ORDINARY_S
+            return []
+    results = await engine.log.bounds([(topic, partition) for partition in range(topic.partitions)], fail_fast=True)
+    logs = [value_or_raise(result) for result in results]
+    if is_of_queue:
         return await _load_queue_rows(engine, queue, topic, logs)
-    if topic not in memory.scans and not await _ends_with_dead_letter(engine, topic, logs):
-        memory.ordinary_until_s[topic] = time.monotonic() + ORDINARY_S
-        return []
     scans = memory.scans.setdefault(topic, {})
     counts = Counter[_Failure | None]()
     unread_count = 0
@@ -196,14 +200,34 @@ async def _count_by_group(engine: Engine, counts: Counter[_Failure | None]) -> C
     return counts_by_group
 
 
-async def _ends_with_dead_letter(engine: Engine, topic: Topic, logs: Sequence[Bounds]) -> bool:
-    """Return whether the newest batch of a topic that is not empty begins with a dead letter.
+async def _find_newest_log(engine: Engine, topic: Topic) -> tuple[int, Bounds] | None:
+    """Return the partition with the newest records, and its bounds. Return None if the topic has no readable record.
+
+    The status of a partition costs a third of its bounds, so it selects the partitions whose bounds are read.
+    """
+    partitions = [(topic, partition) for partition in range(topic.partitions)]
+    statuses = await engine.status.try_partitions(partitions, fail_fast=True)
+    newest_ms: dict[int, float] = {}
+    for partition, status in enumerate(statuses):
+        if isinstance(status, KafkaError):
+            raise status
+        if status is None:
+            newest_ms[partition] = math.inf  # first, because `bounds` opens a missing log, or says what is wrong
+        elif status.log_end_offset > status.log_start_offset:
+            newest_ms[partition] = status.newest_ms
+    for partition in sorted(newest_ms, key=lambda partition: -newest_ms[partition]):
+        [result] = await engine.log.bounds([(topic, partition)], fail_fast=True)
+        log = value_or_raise(result)
+        if log.high_watermark > log.log_start_offset:
+            return partition, log
+    return None
+
+
+async def _ends_with_dead_letter(engine: Engine, topic: Topic, partition: int, log: Bounds) -> bool:
+    """Return whether the newest batch of a partition that is not empty begins with a dead letter.
 
     A batch in the bucket is read only if the topic's name suggests dead letters: each such read can take seconds.
     """
-    filled_partitions = [partition for partition, log in enumerate(logs) if log.high_watermark > log.log_start_offset]
-    partition = max(filled_partitions, key=lambda partition: logs[partition].max_timestamp)
-    log = logs[partition]
     start_offset = log.log_start_offset
     if topic.tiered and not USUAL_DEAD_LETTER_TOPIC.search(topic.name):
         state = await engine.log.partitions.load_state(engine.log.partitions.get(topic, partition), fail_fast=True)

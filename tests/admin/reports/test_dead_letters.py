@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from redbroker import Connection, Producer, RedBroker, Retry
+from redbroker import Connection, KafkaError, Producer, RedBroker, Retry
 from redbroker.admin.over_redis import OverRedis
 from redbroker.admin.reports import ReportRequest, dead_letters
 from redbroker.admin.reports.dead_letters import load_open_dead_letters
@@ -119,6 +120,21 @@ async def test_a_group_keeps_its_dead_letters_in_a_topic_that_only_others_use_no
     async with app:
         rows = await dead_letters.load_group_dead_letters(connection.engine, ReportRequest("billing"))
     assert [(row["topic"], row["open"]) for row in rows] == [("parked", 1)]
+
+
+async def test_the_partition_with_the_newest_record_shows_what_a_topic_is(connection: Connection) -> None:
+    await connection.engine.topics.create("parked", 3)
+    async with Producer(connection) as producer:
+        await producer.send("parked", b"an old test", partition=1, timestamp_ms=int(time.time() - 60) * 1000)
+        await producer.send("parked", b"x", partition=2, headers=failure_of("a"))
+    assert await count(connection) == {("parked", "a"): 1, ("parked", None): 1}
+
+
+async def test_a_partition_that_cannot_be_read_is_not_taken_for_empty(valkey: Server, connection: Connection) -> None:
+    topic = await connection.engine.topics.create("parked", 2)
+    valkey.command("SET", connection.engine.log.partitions.get(topic, 1).keys.state, "damaged")
+    with pytest.raises(KafkaError):
+        await count(connection)
 
 
 async def test_aborted_dead_letters_and_markers_do_not_count(connection: Connection) -> None:
