@@ -102,7 +102,9 @@ def build_connection(settings: Settings) -> Connection:
     It logs no warnings about Redis settings that can lose data, because `redbroker doctor` reports these.
     """
     from redbroker.client.connection import Connection
+    from redbroker.engine.startup import preload_reading
 
+    preload_reading()
     connection = Connection(settings)
     connection.logs_risks = False
     connection.api = "command"
