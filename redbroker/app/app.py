@@ -30,10 +30,10 @@ from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.earlier_attributes import EarlierAttributes
 from redbroker.app.jobs.job import OnFailure
 from redbroker.app.jobs.limits.parsing import parse_limit
-from redbroker.app.jobs.on_failure import check_on_failure
 from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
+from redbroker.app.jobs.worker import check_on_failure
 from redbroker.app.retries import Retry
 from redbroker.app.sending.blocking_sends import BlockingApp
 from redbroker.app.sending.handler_call import runs_in_app_loop

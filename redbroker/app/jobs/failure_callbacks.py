@@ -18,8 +18,8 @@ from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.permit import START_PERMIT
 from redbroker.app.calls.threads import HELD_BY_THREADS
 from redbroker.app.jobs.job import Job, OnFailure
-from redbroker.app.jobs.on_failure import EXTRA_DELIVERIES, ByPosition
 from redbroker.app.jobs.sets.job_set import find_set_of_job
+from redbroker.app.jobs.worker import EXTRA_DELIVERIES, ByPosition
 from redbroker.app.retries import USUAL_ATTEMPTS_MAX
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.error_text import format_error, format_error_location

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
+import inspect
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.handler import Handler
 from redbroker.app.jobs.job import Job, OnFailure
-from redbroker.app.jobs.on_failure import EXTRA_DELIVERIES, check_on_failure
 from redbroker.app.retries import USUAL_ATTEMPTS_MAX, Retry, check_job_retry
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers
@@ -25,6 +26,9 @@ CONCURRENCY_MAX = 10_000
 DRAIN_S = 10.0
 ONLY = ""
 """The name under which `Worker.targets` has the one function of `@queue.worker`."""
+
+EXTRA_DELIVERIES = 3
+"""After its last attempt, a job is delivered at most so many times more, only for its `on_failure`."""
 
 
 @dataclass(frozen=True)
@@ -145,3 +149,27 @@ class Worker:
             return None
         handler = Handler(target.function, kind=Job)
         return check_value_type(target.function, handler.name, handler.value_type, value_type, "queue")
+
+
+class ByPosition:
+    """The `Arguments` with which a `Handler` calls `on_failure(job, arguments, error)`."""
+
+    needs_job = True
+
+    def bind(self, arguments: Any, job: Any) -> tuple[list[Any], dict[str, Any]]:
+        return [job, *arguments], {}
+
+
+def check_on_failure(on_failure: OnFailure | None) -> None:
+    """Raise TypeError unless `on_failure` is None, or can be called with a job, its arguments and an error."""
+    if on_failure is None:
+        return
+    try:
+        with contextlib.suppress(ValueError):  # some built-in functions have no signature
+            inspect.signature(on_failure, follow_wrapped=False).bind("job", "arguments", "error")
+    except TypeError:
+        raise TypeError(
+            f"on_failure = {on_failure!r:.100} is wrong. Fix: pass a function with three parameters, such as"
+            " `def mark_failed(job, arguments, error)`."
+        ) from None
+    Handler(on_failure, kind=Job, signature=ByPosition())  # raises for a generator
