@@ -134,6 +134,7 @@ class Engine:
         """From now on, watch the timeouts of the groups and transactions that this process uses."""
         if not self._watches_timeouts:
             self._watches_timeouts = True
+            self.storage.idleness.stay_awake()
             for task in self.reading.list_tasks():
                 self.lifetime.run(task())
 

@@ -7,6 +7,7 @@ import base64
 import logging
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING
 
 from redbroker.base.background import run_all
@@ -97,9 +98,31 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
         lifetime.run(replica_counts.run())
         if storage.target.sentinel:
             lifetime.run(replica_counts.watch())
+    if not storage.service:  # such a service hides its failovers, so only polls notice them
+        storage.idleness.catch_up = partial(_catch_up, engine, storage, replica_counts)
+        lifetime.at_end(storage.idleness.close)
     topic_findings = check_topics(engine.topics.all().values(), durability, engine.topics.configs.broker)
     engine.findings = [*topic_findings, *server_findings]
     return engine
+
+
+async def _catch_up(engine: Engine, storage: RedisStorage, replica_counts: ReplicaCounts | None) -> None:
+    """Read what an idle process has missed, and its next write needs. If nothing has changed, in one round trip."""
+    if is_embedded(engine.settings.storage_url):  # it has no replicas, and no failover
+        await engine.pressure.check()
+        return
+    reads: list[Callable[[], Awaitable[None]]] = [engine.pressure.check]
+    if replica_counts:
+        reads.append(replica_counts.share_count)
+    known_topology = storage.topology
+    results = await asyncio.gather(storage.topology_check.check(), *(read() for read in reads), return_exceptions=True)
+    has_failed = any(isinstance(result, BaseException) for result in results)
+    if storage.topology is known_topology and not has_failed:
+        return
+    # The first replies may be those of a former master. Outside of a cluster, so may be the topics.
+    if not storage.masters.are_several:
+        reads.append(engine.topics.refresh)
+    await run_all(*(read() for read in reads))
 
 
 def _name_user(storage: RedisStorage) -> str:

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol
 from redbroker.base.errors import KafkaError
 
 if TYPE_CHECKING:
+    from redbroker.engine.idleness import Idleness
     from redbroker.engine.scripts import Script
     from redbroker.machines.quorum.report import QuorumReport
     from redbroker.machines.quorum.state import QuorumState
@@ -63,6 +64,8 @@ class Storage(Protocol):
 
     stats: RedisStats
     """Counters for the metrics."""
+    idleness: Idleness
+    """Whether this process is an idle sender, whose polls pause."""
     cluster: bool
     """Each key belongs to the master of its hash slot. Otherwise, one server has all keys."""
     mixes_slots: bool  # whether a script may have keys of several slots

@@ -73,16 +73,16 @@ async def test_the_lists_are_read_less_often(settings: Settings, monkeypatch: py
 
 
 async def test_the_masters_are_read_less_often_only_in_a_redis_cluster(settings: Settings) -> None:
-    single = Mock(cluster=False)
-    cluster = Mock(cluster=True)
+    single = Mock(cluster=False, topology_check=AsyncMock())
+    cluster = Mock(cluster=True, topology_check=AsyncMock())
     counts = [
         ReplicaCounts(each, MetaKeys("rb"), settings.model_copy(update={"replicas": 0}), Mock())
         for each in (single, cluster)
     ]
     counts[0].interval_multiplier = counts[1].interval_multiplier = lambda: 10_000
     async with running(counts[0].run), running(counts[1].run):
-        await until(lambda: single.masters.refresh_soon.call_count >= 2)
-    assert not cluster.masters.refresh_soon.called
+        await until(lambda: single.topology_check.poll.call_count >= 2)
+    assert not cluster.topology_check.poll.called
 
 
 async def test_a_worker_notices_with_its_heartbeat_that_redis_was_emptied(settings: Settings, valkey: Server) -> None:

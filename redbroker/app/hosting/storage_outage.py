@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat_after
 from redbroker.base.progress import NO_RESPONSE, STALLED_S
 from redbroker.base.timeouts import timeout
 
@@ -44,12 +45,15 @@ class StorageOutage:
 
     async def run(self) -> None:
         """Check the storage on request, and log its outages, until cancelled."""
-        while True:
-            await self._is_check_due.wait()
+        await repeat_after("The check of the storage", self._check, self._is_check_due.wait)
+
+    async def _check(self) -> None:
+        try:
             while await self._is_away():
                 self.explains_stalls = True
                 await self._log_until_back()
                 await asyncio.sleep(STALLED_S)
+        finally:
             self.explains_stalls = False
             self._error = None
             self._is_check_due.clear()

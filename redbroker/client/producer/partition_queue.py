@@ -46,6 +46,8 @@ from redbroker.client.producer.buffer_pool import BufferPool
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.delivery import BatchResult, Delivery
 from redbroker.client.types import EncodedHeaders
+from redbroker.engine import Engine
+from redbroker.engine.idleness import Idleness
 from redbroker.engine.log.compression import AutoCompression
 from redbroker.engine.log.log import Append, Appended
 from redbroker.wire.records import HEADER_BYTES
@@ -105,6 +107,7 @@ class ProducerState:
 
     def __init__(self, engine: ClientEngine, config: ProducerConfig, pool: BufferPool, clock: Clock) -> None:
         self.engine = engine
+        self.idleness = engine.storage.idleness if isinstance(engine, Engine) else Idleness()
         self.config = config
         self.pool = pool
         self.clock = clock
@@ -297,9 +300,14 @@ class PartitionQueue:
 
         The window limits the bytes of this topic that are in flight to one master. The open batch, which still accepts
         records, is sent during a flush, or when nothing is in flight and it has waited for `linger_ms`. With
-        `lingered`, that wait counts as over. Nothing is sent while the queue is throttled or recovers from a failure.
+        `lingered`, that wait counts as over. Nothing is sent while the queue is throttled or recovers from a failure,
+        or while a process that was idle catches up.
         """
         if self._failure is not None or self._throttled or not self._queue:
+            return
+        catching_up = self._state.idleness.wake_soon()
+        if catching_up is not None:
+            catching_up.add_done_callback(lambda _: self.send_due(lingered))
             return
         # A failed batch may have left a gap in the sequences. If no waiting batch has a sequence yet, restart them.
         if self._may_have_sequence_gap and not self._in_flight and all(batch.sequence < 0 for batch in self._queue):

@@ -13,8 +13,9 @@ from typing import Literal, NamedTuple
 
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat
 from redbroker.base.timeouts import timeout
-from redbroker.engine.groups.service_reports import REFRESH_S, Flow, OutboxState, ServiceReport
+from redbroker.engine.groups.service_reports import QUIET_REFRESH_S, REFRESH_S, Flow, OutboxState, ServiceReport
 
 log = logging.getLogger(__name__)
 
@@ -69,7 +70,10 @@ class ReportSchedule:
     def is_due(self, report: ServiceReport, now_s: float) -> bool:
         """Return whether a report differs enough from the stored one, or that one must be refreshed."""
         stored = self._stored
-        if stored is None or now_s - self._stored_s >= REFRESH_S or report.rates.keys() != stored.rates.keys():
+        is_quiet = not any(report.rates.values()) and not any(_describe_trouble(report.outbox) or ())
+        refresh_s = QUIET_REFRESH_S if is_quiet else REFRESH_S
+        refresh_s -= LOOK_S / 2  # a look can be a little early
+        if stored is None or now_s - self._stored_s >= refresh_s or report.rates.keys() != stored.rates.keys():
             return True
         if _describe_trouble(report.outbox) != _describe_trouble(stored.outbox):
             return True
@@ -125,10 +129,7 @@ class ServiceReporter:
                 await self._store(self._id, report._replace(has_stopped=True))
 
     async def _run(self) -> None:
-        await asyncio.sleep(FIRST_LOOK_S)
-        while True:
-            await self._report_if_due()
-            await asyncio.sleep(LOOK_S)
+        await repeat("The report for the map of services", self._report_if_due, LOOK_S, first_s=FIRST_LOOK_S)
 
     async def _report_if_due(self) -> None:
         counters = self.read_counters()

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 REFRESH_S = 15.0
 """A process that has nothing new to report repeats its report at this interval."""
+QUIET_REFRESH_S = 30.0
+"""The interval for a process without records and without trouble. Two more attempts fit into `FRESH_MS`."""
 FRESH_MS = 45_000
 """A process runs if its report is at most this old. That is as long as the session of a member."""
 FLOWS_MAX = 200

@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.ticks import sleep_to_tick
+from redbroker.base.periodic import repeat
 from redbroker.engine.poll_interval import compute_interval_multiplier
 from redbroker.engine.storage import parse_info
 
@@ -93,6 +93,12 @@ class Pressure:
             " `redbroker memory` shows what fills it.",
         )
 
+    async def require_memory(self, key: bytes) -> None:
+        """Raise the error of `get_rejection`, if any. An idle process wakes first."""
+        await self._storage.idleness.wake()
+        if rejection := self.get_rejection(key):
+            raise rejection
+
     def list_full_masters(self) -> list[str]:
         """Return the masters for which a worker or an app may reject records.
 
@@ -153,9 +159,11 @@ class Pressure:
         return max(usual_s, min(shared_interval_s, time_to_fill_s))
 
     async def run(self) -> None:
-        """Check the memory again and again. Never returns."""
-        while True:
-            await sleep_to_tick(self.check_interval_s)
+        """Check the memory again and again, except while the process is idle. Never returns."""
+        await repeat("The check of the memory", self._poll, lambda: self.check_interval_s)
+
+    async def _poll(self) -> None:
+        if not self._storage.idleness.is_idle:
             await self.check()
 
     async def check(self) -> None:

@@ -12,6 +12,7 @@ an earlier one.
 
 A partition that is no longer written is checked only if its leader epoch may have changed. With `kafka://`, the
 metadata shows that. On Redis, all partitions of a master get a new epoch together, so one is asked for all of them.
+An idle process asks none, because a restart or a failover wakes it (engine/idleness.py).
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from datetime import UTC, datetime
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat
+from redbroker.engine.idleness import Idleness
 from redbroker.engine.log.reading import Read, ReadResult
 from redbroker.engine.log.written_partition import UNKNOWN_EPOCH, Check, WrittenPartition
 
@@ -91,6 +94,9 @@ class LostWrites:
         self._partitions: dict[tuple[UUID, int], WrittenPartition] = {}
         self._changed_leaders: set[object] = set()  # one of their partitions had a new epoch, and the others wait
         self._check_lock = asyncio.Lock()
+        self._polled_count = 0  # the partitions of the last round
+        self._polled_s = 0.0  # when the last successful round began
+        self.idleness = Idleness()
         self.counts = Counter[str]()
 
     def get(self, topic_id: UUID, partition: int) -> WrittenPartition | None:
@@ -143,15 +149,19 @@ class LostWrites:
 
     async def run(self) -> None:
         """Every `CHECK_S`, check the partitions that may have lost records, until cancelled."""
-        checked_count = 0
-        while True:
-            await asyncio.sleep(max(CHECK_S, checked_count / PARTITIONS_PER_S))
-            async with self._check_lock:
-                targets = self._choose_targets()
-                checked_count = len(targets)
-                await self._check(targets)
-                if self._changed_leaders:  # so that their other partitions need not wait for the next round
-                    await self._check(self._choose_targets())
+        await repeat(
+            "The check for lost records", self._poll, lambda: max(CHECK_S, self._polled_count / PARTITIONS_PER_S)
+        )
+
+    async def _poll(self) -> None:
+        async with self._check_lock:
+            began_s = asyncio.get_running_loop().time()
+            targets = self._choose_targets()
+            self._polled_count = len(targets)
+            if await self._check(targets):
+                self._polled_s = began_s
+            if self._changed_leaders:  # so that their other partitions need not wait for the next round
+                await self._check(self._choose_targets())
 
     async def check(self, partitions: Collection[tuple[UUID, int]] | None = None) -> bool:
         """Log and count the losses of these partitions, or of all. Return False if some must be asked again."""
@@ -178,6 +188,7 @@ class LostWrites:
         now_s = asyncio.get_running_loop().time()
         targets = self._list_targets(self._partitions)
         targets.sort(key=lambda target: target.written.last_check.began_s)
+        is_quiet = self.idleness.is_idle and self._polled_s > self.idleness.last_use_s
         chosen = []
         asked_masters = set()
         for target in targets:
@@ -185,7 +196,7 @@ class LostWrites:
                 target.written.last_check = target.written.last_check._replace(leader=None)  # until a check succeeds
             if target.written.needs_check(target.leader, now_s):
                 chosen.append(target)
-            elif self._asks_masters and target.leader not in asked_masters:
+            elif self._asks_masters and not is_quiet and target.leader not in asked_masters:
                 asked_masters.add(target.leader)
                 chosen.append(target)
         self._changed_leaders.clear()

@@ -36,25 +36,28 @@ local function find_oldest_of_largest_owner()
   return oldest[largest]
 end
 
+local added_count = 0 -- to either key
 for i = REST, #ARGV, 2 do
   local field = ARGV[i]
   local report = ARGV[i + 1]
   if report == '' then
     delete_fields({field})
   else
-    redis.call('ZADD', times, now, field)
-    redis.call('HSET', reports, field, string.format('%.0f ', now) .. report)
+    added_count = added_count + redis.call('ZADD', times, now, field)
+    added_count = added_count + redis.call('HSET', reports, field, string.format('%.0f ', now) .. report)
   end
 end
 delete_fields(redis.call('ZRANGEBYSCORE', times, '-inf', now - keep_ms, 'LIMIT', 0, DROPPED_MAX))
-local excess = math.min(DROPPED_MAX, redis.call('ZCARD', times) - fields_max)
-if excess > 0 and has_owners == 1 then
-  delete_fields({find_oldest_of_largest_owner()}) -- such a call adds one field
-elseif excess > 0 then
-  delete_fields(redis.call('ZRANGE', times, 0, excess - 1))
-end
-if redis.call('HLEN', reports) ~= redis.call('ZCARD', times) then
-  redis.call('UNLINK', reports, times) -- Redis has evicted one of them
+if added_count > 0 then -- most calls only replace a report
+  local excess = math.min(DROPPED_MAX, redis.call('ZCARD', times) - fields_max)
+  if excess > 0 and has_owners == 1 then
+    delete_fields({find_oldest_of_largest_owner()}) -- such a call adds one field
+  elseif excess > 0 then
+    delete_fields(redis.call('ZRANGE', times, 0, excess - 1))
+  end
+  if redis.call('HLEN', reports) ~= redis.call('ZCARD', times) then
+    redis.call('UNLINK', reports, times) -- Redis has evicted one of them
+  end
 end
 redis.call('PEXPIRE', reports, keep_ms)
 redis.call('PEXPIRE', times, keep_ms)

@@ -12,6 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import KafkaError
+from redbroker.engine.idleness import Idleness
 from redbroker.engine.memory.server import MemoryServer
 from redbroker.engine.metadata.durability import Durability
 from redbroker.engine.notifications import Channel, Notifications
@@ -32,6 +33,7 @@ class MemoryStorage:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self.server = MemoryServer(now_ms)
         self.stats = RedisStats()
+        self.idleness = Idleness()
 
     def call(self, key: bytes, *command: Argument, fail_fast: bool = False) -> asyncio.Future[Any]:
         """Run one command."""

@@ -151,6 +151,7 @@ class Durability:
         `required`. Otherwise, with `repeatable=False`, a warning is logged: that is for changes whose retry would fail,
         such as creating a topic.
         """
+        await storage.idleness.wake_if_idle()
         slot = key_slot(keys[0])
         replicas = self.required_copies(topic=None, slot=slot) - 1
         reply, acked = await storage.run_acked(

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.timeouts import wait_for_event
+from redbroker.base.periodic import repeat
 from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
 from redbroker.engine.scripts import script
 
@@ -112,12 +112,17 @@ class NotifiedFollower(Follower, ABC):
         A large cluster multiplies the interval, but only while the reads succeed.
         """
         self._current_multiplier = self.interval_multiplier()
-        while True:
-            await wait_for_event(self._changed, self._settings.metadata_refresh_ms / 1000 * self._current_multiplier)
-            self._changed = asyncio.Event()
-            succeeded = await self._poll()
-            self._current_multiplier = self.interval_multiplier() if succeeded else 1.0
-            await asyncio.sleep(self.gap_s)
+        await repeat(
+            f"The reload by {self._script_name}",
+            self._run_round,
+            lambda: self._settings.metadata_refresh_ms / 1000 * self._current_multiplier,
+            wake_up=self._changed,
+        )
+
+    async def _run_round(self) -> None:
+        succeeded = await self._poll()
+        self._current_multiplier = self.interval_multiplier() if succeeded else 1.0
+        await asyncio.sleep(self.gap_s)
 
     @abstractmethod
     async def _poll(self) -> bool:

@@ -6,7 +6,6 @@ processes store nothing.
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import logging
 from collections.abc import Collection, Mapping
@@ -18,6 +17,7 @@ import orjson
 from redbroker.base.command_lines import format_command
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat
 from redbroker.base.timeouts import timeout
 from redbroker.engine.scripts import script
 from redbroker.settings.config import DEFAULTS
@@ -90,16 +90,14 @@ class OwnRules:
         It also logs once for each setting that it belongs into the configs of the cluster.
         """
         entry = orjson.dumps({"process": process, "rules": {RULES[name]: value for name, value in own_rules.items()}})
-        while True:
+
+        async def announce() -> None:
             for name, value in own_rules.items():
                 _log_once(name, value, self._configs.broker.get(RULES[name]))
-            try:
-                await self._storage.run(
-                    script("announce_rules"), (self._key,), (field, EXPIRATION_MS, PROCESSES_MAX, entry)
-                )
-            except KafkaError as error:
-                log.debug("The own rules were not published: %s", error)
-            await asyncio.sleep(RENEW_S)
+            arguments = (field, EXPIRATION_MS, PROCESSES_MAX, entry)
+            await self._storage.run(script("announce_rules"), (self._key,), arguments)
+
+        await repeat("The report of the own rules", announce, RENEW_S, first_s=0)
 
     async def _leave(self, field: str) -> None:
         """Delete this process's entry. Give up after an error or `LEAVE_S`, because it expires anyway."""

@@ -483,7 +483,8 @@ class Topics(TopicCache, NotifiedFollower):
     async def _poll(self) -> bool:
         """Reload, and finish abandoned deletions. Return whether that has succeeded. Log a serious error only once."""
         try:
-            await self.reload(check=True)
+            if not self._storage.idleness.is_idle or await self._may_be_outdated():
+                await self.reload(check=True)
             self._error_reported = False
             await self._deletions.finish_abandoned()
         except KafkaError as error:  # the connection logs an unreachable server
@@ -494,6 +495,13 @@ class Topics(TopicCache, NotifiedFollower):
             log.log(level, "The topics could not be reloaded: %s", error.message)
             return False
         return True
+
+    async def _may_be_outdated(self) -> bool:
+        """Return whether a reload may find something new. This takes one command, and a reload six."""
+        if self._local_changes or self._error_reported:
+            return True
+        _, version = await self.stored_version()
+        return version != self._read_version
 
     # --- private -------------------------------------------------------------------------------------------
 

@@ -25,6 +25,7 @@ import orjson
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError, make_later_version_error
+from redbroker.base.periodic import repeat_after
 from redbroker.base.timeouts import timeout, wait_for_event
 from redbroker.engine.metadata.features import (
     CERTIFICATE,
@@ -409,19 +410,25 @@ class Workers:
         return min(interval_ms, self._settings.worker_timeout_ms // 3)
 
     async def run(self) -> None:
-        """Refresh every `heartbeat_ms` and after each notification. Never returns."""
-        settings = self._settings
+        """Refresh after each notification, and unless the process is idle, at an interval. Never returns."""
+        await repeat_after("The refresh of the workers", self._poll, self._wait_for_poll)
+
+    async def _wait_for_poll(self) -> None:
         while True:
-            interval_ms = self.heartbeat_ms if self._own_worker else settings.metadata_refresh_ms
+            interval_ms = self.heartbeat_ms if self._own_worker else self._settings.metadata_refresh_ms
             await wait_for_event(self._changed, interval_ms / 1000)
-            self._changed = asyncio.Event()
-            try:
-                async with timeout(settings.worker_timeout_ms / 1000):
-                    await self.refresh()
-            except (KafkaError, TimeoutError) as error:
-                log.debug("The heartbeat has failed. The last known workers stay in use: %s", error)
-                self._note_hindrance()
-                self._redirect_clients_if_cut_off()
+            if self._changed.is_set() or self._own_worker or not self._storage.idleness.is_idle:
+                self._changed.clear()
+                return
+
+    async def _poll(self) -> None:
+        try:
+            async with timeout(self._settings.worker_timeout_ms / 1000):
+                await self.refresh()
+        except (KafkaError, TimeoutError) as error:
+            log.debug("The heartbeat has failed. The last known workers stay in use: %s", error)
+            self._note_hindrance()
+            self._redirect_clients_if_cut_off()
 
     # --- private -------------------------------------------------------------------------------------------
 

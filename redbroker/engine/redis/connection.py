@@ -63,6 +63,11 @@ class Owner:
     never sent again and get errors as their results.
     """
 
+    @property
+    def silence_max_s(self) -> float:
+        """How long the connection may stay without a PING, if that is longer than `IDLE_S`."""
+        return 0.0
+
     def sending(self) -> None:
         """Note that the connection writes commands now. A subclass starts to check their timeouts here."""
 
@@ -206,15 +211,15 @@ class Connection(asyncio.BufferedProtocol):
         self._ping_if_idle()
 
     def _ping_if_idle(self) -> None:
-        """Send PING if nothing is pending and the server has been silent for `IDLE_S`. Schedule the next check."""
+        """Send PING if nothing is pending and the server has been silent for too long. Schedule the next check."""
         if self.closed.is_set():
             return
-        delay_s = self.last_reply_s + IDLE_S - self._loop.time()
+        delay_s = self.last_reply_s + max(IDLE_S, self.owner.silence_max_s) - self._loop.time()
         if delay_s <= 0:
             if not self.pending:
                 self.submit(ControlCommand(self._loop, "PING"))
             delay_s = IDLE_S
-        self._idle_timer = self._loop.call_later(delay_s, self._ping_if_idle)
+        self._idle_timer = self._loop.call_later(min(delay_s, IDLE_S), self._ping_if_idle)
 
     # --- receiving -------------------------------------------------------------------------------------------
 

@@ -14,7 +14,7 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import hiredis
 
@@ -55,6 +55,7 @@ REASON_S = 0.1  # a request that has timed out can still report why
 CLIENTS_MAX = 32
 CLIENT_TIMEOUT_S = 0.5
 VOTERS_MAX = 64
+CLUSTER_COMMANDS = (("CLUSTER", "SLOTS"), ("CLUSTER", "INFO"), ("CLUSTER", "SHARDS"))
 SINGLE_SLOT = ((0, 0),)
 """The slot ranges of a master without a cluster."""
 
@@ -238,16 +239,26 @@ async def _ask_cluster_node(address: Address, access: Access, timeout_s: float) 
     CLUSTER SLOTS omits unreachable replicas. These are read from CLUSTER SHARDS or, if that is forbidden, from CLUSTER
     NODES. If both are forbidden, they stay unknown.
     """
-    commands = (("CLUSTER", "SLOTS"), ("CLUSTER", "INFO"), ("CLUSTER", "SHARDS"))
-    slots_reply, info_reply, shards_reply = await ask(address, access, *commands, timeout_s=timeout_s, optional=1)
+    slots, info, shards = await ask(address, access, *CLUSTER_COMMANDS, timeout_s=timeout_s, optional=1)
+    nodes = None
+    if shards is None:
+        (nodes,) = await ask(address, access, ("CLUSTER", "NODES"), timeout_s=timeout_s, optional=1)
+    return parse_cluster_topology(address, slots, info, shards, nodes)
+
+
+def parse_cluster_topology(
+    address: Address, slots_reply: Sequence[Any], info_reply: bytes, shards_reply: object, nodes_reply: object
+) -> Topology:
+    """Return the topology in a node's replies to `CLUSTER_COMMANDS` and CLUSTER NODES. The last two may have failed.
+
+    Raises ConnectionError if no slots are served yet.
+    """
     epoch = int(parse_info(info_reply).get("cluster_current_epoch", 0))
     shards = None
-    if shards_reply is not None:
+    if isinstance(shards_reply, list):
         shards = read_cluster_shards(shards_reply)
-    else:
-        (nodes_reply,) = await ask(address, access, ("CLUSTER", "NODES"), timeout_s=timeout_s, optional=1)
-        if nodes_reply is not None:
-            shards = read_cluster_nodes(nodes_reply)
+    elif isinstance(nodes_reply, bytes):
+        shards = read_cluster_nodes(nodes_reply)
     topology = read_cluster_slots(slots_reply, address, epoch, shards)
     if not topology.masters:
         raise ConnectionError("its cluster serves no slots yet")

@@ -44,6 +44,7 @@ from urllib.parse import quote
 import anyio
 
 from redbroker.base.errors import ErrorCode, format_install_advice
+from redbroker.base.periodic import repeat_after
 from redbroker.base.timeouts import timeout
 from redbroker.engine.redis.connection import CommandRejected, Connection, connected, open_connection
 from redbroker.engine.redis.private_files import restrict_files
@@ -119,15 +120,19 @@ class EmbeddedServer:
 
     async def watch(self) -> None:
         """Start the server again if it dies, unless another process does. Never returns."""
-        while True:
-            if self._presence is not None:
-                await self._until_closed(self._presence)
-                log.error("The embedded Valkey in %s has died. It is being restarted.", self.directory)
-            try:
-                await self.start()
-            except StorageError as failure:
-                log.error("%s", failure.message)
-                await anyio.sleep(1)
+        await repeat_after("The restart of the embedded server", self._restart, self._wait_for_death)
+
+    async def _wait_for_death(self) -> None:
+        if self._presence is not None:
+            await self._until_closed(self._presence)
+            log.error("The embedded Valkey in %s has died. It is being restarted.", self.directory)
+
+    async def _restart(self) -> None:
+        try:
+            await self.start()
+        except StorageError as failure:
+            log.error("%s", failure.message)
+            await anyio.sleep(1)
 
     async def _until_closed(self, presence: Connection) -> None:
         """Wait until the connection `presence` closes, which means that the server has died.

@@ -12,6 +12,7 @@ import logging
 from collections import deque
 from typing import TYPE_CHECKING
 
+from redbroker.base.periodic import repeat
 from redbroker.machines.quorum.state import ALL_SLOTS, EVENTS_MAX, Event
 
 if TYPE_CHECKING:
@@ -58,12 +59,15 @@ class InSyncCopies:
 
     async def run(self) -> None:
         """Read the voters' state again every `metadata_refresh_ms`, and log if writes stop. Never returns."""
-        while True:
-            await asyncio.sleep(self._interval_s)
-            self._storage.masters.refresh_soon()
-            missing = await self._find_missing()
-            if missing is not None:
-                self._log_missing(missing)
+        await repeat("The check of the copies", self._poll, self._interval_s)
+
+    async def _poll(self) -> None:
+        if self._storage.idleness.is_idle:
+            await self._storage.topology_check.poll()
+            return
+        _, missing = await asyncio.gather(self._storage.topology_check.poll(), self._find_missing())
+        if missing is not None:
+            self._log_missing(missing)
 
     def _log_missing(self, missing: set[str]) -> None:
         """Log once that writes have stopped if copies are missing for `STOPPED_S`, and once when they continue."""

@@ -6,12 +6,11 @@ Connections with subscriptions cannot do that. The server closes them, and they 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import logging
 import random
 from collections.abc import Callable, Iterable
 
-from redbroker.base.timeouts import timeout
+from redbroker.base.periodic import repeat
 from redbroker.engine.redis.connection import Connection, build_auth_command, check_login
 from redbroker.engine.redis.target import Access
 from redbroker.engine.storage import Address, StorageError
@@ -28,25 +27,29 @@ async def renew_logins(access: Access, connections: Callable[[], Iterable[tuple[
     login sends AUTH, in order with its other commands.
     """
     changed = access.credentials.changed if access.credentials else asyncio.Event()
-    while True:
-        with contextlib.suppress(TimeoutError):
-            async with timeout(RENEW_S * random.uniform(0.8, 1.0)):  # not all processes at the same time
-                await changed.wait()
-        changed.clear()
-        try:
-            login = await access.login()
-        except StorageError as error:
-            log.warning("Open connections keep their login for Redis. %s", error.message)
+    await repeat(
+        "The renewal of the login",
+        lambda: _renew(access, connections),
+        lambda: RENEW_S * random.uniform(0.8, 1.0),  # not all processes at the same time
+        wake_up=changed,
+    )
+
+
+async def _renew(access: Access, connections: Callable[[], Iterable[tuple[Address, Connection]]]) -> None:
+    try:
+        login = await access.login()
+    except StorageError as error:
+        log.warning("Open connections keep their login for Redis. %s", error.message)
+        return
+    for address, connection in connections():
+        if connection.login == login:
             continue
-        for address, connection in connections():
-            if connection.login == login:
-                continue
-            try:
-                (reply,) = await connection.ask(build_auth_command(login))
-                check_login(address, access, "AUTH", reply)
-            except StorageError as error:
-                log.warning("An open connection keeps its login. %s", error.message)
-            except OSError:
-                continue  # it was lost, and the next one uses the new login
-            else:
-                connection.login = login
+        try:
+            (reply,) = await connection.ask(build_auth_command(login))
+            check_login(address, access, "AUTH", reply)
+        except StorageError as error:
+            log.warning("An open connection keeps its login. %s", error.message)
+        except OSError:
+            continue  # it was lost, and the next one uses the new login
+        else:
+            connection.login = login

@@ -57,6 +57,11 @@ class RedisNotifications(Notifications):
 
     # --- called by subscribers -----------------------------------------------------------------------------------
 
+    @property
+    def silence_max_s(self) -> float:
+        """How long a connection may stay without a PING while the process is idle; otherwise 0."""
+        return self._storage.masters.silence_max_s
+
     def handle_confirmed(self, channel: bytes) -> None:
         """Mark a subscription as active, and let its waiters read again: earlier notifications may be missing."""
         self._backoff_s = 0.0

@@ -65,6 +65,9 @@ class KnownMasters(Protocol):
 
     are_several: bool
 
+    @property
+    def silence_max_s(self) -> float: ...
+
     def refresh_soon(self) -> None:
         """Read the topology again soon."""
 
@@ -132,6 +135,11 @@ class Pipeline(Owner):
         return f"<{type(self).__name__} {self.address}: {state}{retired}, {pending} pending, {len(self._queue)} queued>"
 
     # --- connected -------------------------------------------------------------------------------------------
+
+    @property
+    def silence_max_s(self) -> float:
+        """How long the connection may stay without a PING while the process is idle; otherwise 0."""
+        return self._router.masters.silence_max_s
 
     def connect(self) -> asyncio.Task[None]:
         """Start to connect, if that has not begun. The task ends when the pipeline is connected or retired."""

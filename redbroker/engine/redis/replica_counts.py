@@ -19,12 +19,10 @@ only while they are connected. The setting `replicas` replaces all of this.
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 import logging
 from typing import TYPE_CHECKING
 
-from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat
 from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
 from redbroker.engine.redis.checks import describe_missing_replicas
 from redbroker.engine.redis.replica_names import check_replica_names
@@ -61,6 +59,7 @@ class ReplicaCounts:
         self._stored_count = 0  # the most ever seen, from Redis
         self._is_counting = settings.replicas is None and not storage.service
         self._settings = settings
+        self._lacked_replicas = False
         self._missing: dict[Address, tuple[int, int]] = {}
 
     @property
@@ -92,18 +91,27 @@ class ReplicaCounts:
         In a Redis Cluster the interval grows with the number of workers, to limit the load. Without a cluster it stays
         short, because this refresh may be the only way to notice that a master was replaced.
         """
-        while True:
-            multiplier = self.interval_multiplier() if self._storage.cluster else 1
-            await asyncio.sleep(self._interval_s * multiplier)
-            self._storage.masters.refresh_soon()
-            try:
-                if self._storage.cluster:
-                    await check_replica_names(self._storage)
-                if self._is_storing:
-                    await self._store_count(include_loading=False)
-                    self.count(self._storage.topology)
-            except KafkaError as error:
-                log.debug("The replicas could not be counted: %s", error)
+        await repeat("The count of the replicas", self._poll, self._compute_interval_s)
+
+    def _compute_interval_s(self) -> float:
+        multiplier = self.interval_multiplier() if self._storage.cluster else 1
+        return self._interval_s * multiplier
+
+    async def _poll(self) -> None:
+        storage = self._storage
+        if self._missing and not storage.lists_unreachable:  # an idle poll would not notice its promotion
+            storage.idleness.wake_soon()
+        has_discovered = await storage.topology_check.poll()
+        if has_discovered and storage.cluster:
+            await check_replica_names(storage)
+        if not storage.idleness.is_idle:
+            await self.share_count()
+
+    async def share_count(self) -> None:
+        """Raise the stored count to that of this process, and the other way round, if Redis stores one."""
+        if self._is_storing:
+            await self._store_count(include_loading=False)
+            self.count(self._storage.topology)
 
     async def watch(self) -> None:
         """Refresh the topology from Sentinel while the master lacks replicas, and once more after that. Never returns.
@@ -111,17 +119,18 @@ class ReplicaCounts:
         Missing replicas can be the sign of a failover. After `SENTINEL FAILOVER`, the old master keeps running for ten
         more seconds, and a process that only reads from it gets no error that would show the change.
         """
-        lacked_replicas = False
-        while True:
-            await asyncio.sleep(WATCH_S * self.interval_multiplier())
-            with contextlib.suppress(KafkaError):
-                info = await self._storage.call(self._key, "INFO", "replication")
-                # A replica that still loads its first copy has the offset 0.
-                synced_count = sum(1 for offset in parse_replication_clients(info).values() if offset)
-                lacks_replicas = synced_count < self._durability.replicas_max
-                if lacks_replicas or lacked_replicas:
-                    self._storage.masters.refresh_soon()
-                lacked_replicas = lacks_replicas
+        await repeat("The check for a failover", self._look_for_failover, lambda: WATCH_S * self.interval_multiplier())
+
+    async def _look_for_failover(self) -> None:
+        if self._storage.idleness.is_idle:
+            return
+        info = await self._storage.call(self._key, "INFO", "replication")
+        # A replica that still loads its first copy has the offset 0.
+        synced_count = sum(1 for offset in parse_replication_clients(info).values() if offset)
+        lacks_replicas = synced_count < self._durability.replicas_max
+        if lacks_replicas or self._lacked_replicas:
+            self._storage.masters.refresh_soon()
+        self._lacked_replicas = lacks_replicas
 
     def count(self, topology: Topology) -> None:
         """Raise the replica count of each master to what a new topology shows, and pass the counts to `durability`.

@@ -22,6 +22,9 @@ from typing import NamedTuple
 from redbroker.engine.storage import Address
 
 CLIENT_IN_INFO = re.compile(rb":ip=([^,]+),port=(\d+),state=[^,]+,offset=(\d+)")
+ONLINE_CLIENT_IN_INFO = re.compile(rb":ip=([^,]+),port=(\d+),state=online,offset=\d+,lag=(-?\d+)")
+LAG_MAX_S = 2
+"""As in lua/lib/in_sync_replicas.lua. A replica that is cut off stays online for a minute, but its lag grows."""
 
 UNREACHED_OFFSET = 1 << 63
 """An offset that no replica reaches."""
@@ -54,6 +57,11 @@ def names_of(hosts: Iterable[str], ports: Iterable[int]) -> Names:
 def parse_replication_clients(info: bytes) -> dict[Name, int]:
     """Return the replication clients in a master's INFO reply, each with the offset of its newest connection."""
     return {(host, port): int(offset) for host, port, offset in CLIENT_IN_INFO.findall(info)}
+
+
+def parse_following_clients(info: bytes) -> set[Name]:
+    """Return the replication clients in a master's INFO reply that are online, and have acknowledged lately."""
+    return {(host, port) for host, port, lag in ONLINE_CLIENT_IN_INFO.findall(info) if int(lag) <= LAG_MAX_S}
 
 
 def count_acked(clients: Sequence[Sequence[bytes]], wait_count: int, replicas: Iterable[Names] | None) -> int:

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.background import cancel_and_wait
+from redbroker.engine.idleness import Idleness
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.redis.acked_pipeline import AckedCommand
 from redbroker.engine.redis.command import Command, FailFastCommand, PromptCommand
@@ -30,6 +31,7 @@ from redbroker.engine.redis.replicas import Replica, parse_replication_clients
 from redbroker.engine.redis.resp import ScriptPrefix, encode
 from redbroker.engine.redis.routing.router import CommandRouter
 from redbroker.engine.redis.routing.script_cache import ScriptCache
+from redbroker.engine.redis.routing.topology_check import TopologyCheck
 from redbroker.engine.redis.service.service import Service
 from redbroker.engine.redis.target import Target, parse_target
 from redbroker.engine.redis.topology import Topology
@@ -66,6 +68,7 @@ class RedisStorage:
         self.settings = settings
         self.target = target
         self.stats = RedisStats()
+        self.idleness = Idleness()
         self.cluster = topology.cluster
         self.keeps_in_sync = topology.quorum is not None
         self.lists_unreachable = topology.lists_unreachable
@@ -78,6 +81,7 @@ class RedisStorage:
         self._router = CommandRouter(self, settings, target, topology, self._scripts)
         self._routes = self._router.routes
         self.masters = self._router.masters
+        self.topology_check = TopologyCheck(self)
         self._login_renewal: asyncio.Task[None] | None = None
         if target.access.can_change:
             self._login_renewal = self._loop.create_task(renew_logins(target.access, self.masters.list_connections))

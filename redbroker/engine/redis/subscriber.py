@@ -34,6 +34,9 @@ class Listener(Protocol):
 
     interval_multiplier: IntervalMultiplier
 
+    @property
+    def silence_max_s(self) -> float: ...
+
     def received(self, channel: bytes, message: bytes) -> None:
         """Handle a message of a channel."""
 
@@ -86,6 +89,7 @@ class Subscriber(Owner):
         self._timeout_s = timeout_s
         self._unconfirmed: deque[tuple[bytes, bytes]] = deque()  # command and channel, until the reply
         self._connection: MessageConnection | None = None
+        self._reply_deadline_s: float | None = None  # set while a PING waits for any reply
         self._timer: asyncio.TimerHandle | None = None
 
     async def open(self, access: Access, timeout_s: float, *, to_master: bool = False) -> None:
@@ -128,6 +132,7 @@ class Subscriber(Owner):
 
     def handle_reply(self, reply: Any) -> None:
         """Handle a message, the reply to a subscription request, or the end of a subscription whose slot has moved."""
+        self._reply_deadline_s = None
         if isinstance(reply, hiredis.ReplyError):
             if self._unconfirmed:  # replies arrive in order, so the error belongs to the oldest request
                 command, channel = self._unconfirmed.popleft()
@@ -160,7 +165,8 @@ class Subscriber(Owner):
         """Send PING and schedule the next one, or close the connection if the node has sent nothing for too long.
 
         In a cluster with many workers, the interval multiplier is above 1, and PING is sent less often to spare Redis.
-        The node may then be silent for `tolerated_s` before a PING is sent, and before the timeout begins.
+        So it is in an idle process. The node may then be silent for a while before a PING is sent, and before the
+        timeout begins.
         """
         connection = self._connection
         if connection is None:
@@ -168,12 +174,14 @@ class Subscriber(Owner):
         loop = asyncio.get_running_loop()
         interval_s = min(PING_S, self._timeout_s / 3)
         tolerated_s = interval_s * (self._listener.interval_multiplier() - 1)
-        silent_s = loop.time() - connection.last_reply_s - tolerated_s
-        if silent_s > self._timeout_s:
+        tolerated_s = max(tolerated_s, self._listener.silence_max_s)
+        now_s = loop.time()
+        if self._reply_deadline_s is not None and now_s > self._reply_deadline_s:
             connection.abort(TimeoutError("no reply"))
             return
-        if silent_s >= 0:
+        if self._reply_deadline_s is None and now_s - connection.last_reply_s >= tolerated_s:
             connection.write((b"PING",))
+            self._reply_deadline_s = now_s + self._timeout_s - interval_s
         self._timer = loop.call_later(shorten_to_tick(interval_s), self._ping)
 
     def lost(self, connection: Connection, error: Exception) -> None:

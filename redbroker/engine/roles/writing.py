@@ -133,6 +133,7 @@ def build_engine(
         deliveries=Deliveries(shares, delayed, topics.find),
     )
     lost_writes = LostWrites(topics, log, log.get_master, asks_masters=True)
+    lost_writes.idleness = storage.idleness
     log.loss_watch.is_own_loss = lost_writes.is_own_loss
     topics.on_vanished = partial(_report_vanished_topic, log, lost_writes)
     engine = Engine(

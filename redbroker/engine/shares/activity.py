@@ -98,6 +98,8 @@ class Activity:
         """
         keys = MetaKeys(self._prefix)
         if len(report) > SMALL_BYTES:
+            if self._storage.idleness.is_idle and self._pressure.is_memory_short:  # that may be long over
+                await self._pressure.check()
             self._require_memory(keys.cluster)
         field = f"{quote(owner, safe='')} {name}"
         args = (*CLUSTER_LIMITS[part], 0, 1, field, report)  # it needs no group, and the names have owners

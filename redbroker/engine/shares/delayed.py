@@ -132,12 +132,11 @@ async def read_field_starts(
     return count_reply(starts)
 
 
-def check_writable(pressure: Pressure, topic: Topic, keys: PartitionKeys) -> None:
+async def check_writable(pressure: Pressure, topic: Topic, keys: PartitionKeys) -> None:
     """Raise KAFKA_STORAGE_ERROR if the topic is a mirror, or if Redis is too full for new records."""
     if topic.mirror_source:
         raise topic.mirror_error()
-    if rejection := pressure.get_rejection(keys.log):
-        raise rejection
+    await pressure.require_memory(keys.log)
 
 
 class Delayed:
@@ -206,7 +205,7 @@ class Delayed:
             args += id, due_ms, delay_ms, unique_key, batch
         keys = self._partition_keys(topic, partition)
         share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, partition), group)
-        check_writable(self._pressure, topic, keys)
+        await check_writable(self._pressure, topic, keys)
         script_keys = keys.state, keys.shares, share_keys.held, keys.delayed, keys.delayed_batches, keys.unique
         stored_ids: list[bytes] = await self._write(topic, "delay", script_keys, args)
         return [stored_id.decode() for stored_id in stored_ids]

@@ -130,13 +130,13 @@ class JobSets:
         If a closed set has the same `creator`, or a running one the same `unique`, return its id instead. Both names
         can be empty. The set is deleted `keep_ms` after its final job has succeeded.
         """
-        check_writable(self._pressure, topic, self._partition_keys(topic))
+        await check_writable(self._pressure, topic, self._partition_keys(topic))
         stored_id: bytes = await self._write(topic, "open_set", topic.hex, id, final, creator, unique, keep_ms, batch)
         return stored_id.decode()
 
     async def add(self, topic: Topic, id: str, members: Sequence[SetMember]) -> list[int]:
         """Add the members whose tokens are new. Return for each member its number, `ALREADY_SENT` or `TOO_LATE`."""
-        check_writable(self._pressure, topic, self._partition_keys(topic))
+        await check_writable(self._pressure, topic, self._partition_keys(topic))
         args: list[Argument] = []
         for member in members:
             args += member.token, member.pack()
@@ -181,6 +181,7 @@ class JobSets:
 
     async def read(self, topic: Topic, id: str) -> StoredSet | None:
         """Return the state of a set, or None if there is no such set."""
+        await self._storage.idleness.wake()
         [row] = await read_fields(self._storage, self._partition_keys(topic).sets, [id])
         return StoredSet.unpack(id, row)
 

@@ -201,6 +201,7 @@ class Results:
         These are the jobs that have a description already, whose id belongs to another queue, or whose state too few
         replicas have confirmed.
         """
+        await self._storage.idleness.wake()
         job_topic = self._find_topic(topic) if topic else None
         calls = []
         for job_id, sent, delay_ms in descriptions:
@@ -391,6 +392,7 @@ class Results:
         With `brief`, the result and the progress are not transferred: each is b"" if the job has one, and None if not.
         If `queue` is given and the job belongs to another queue, only the name of that queue is loaded.
         """
+        await self._storage.idleness.wake()
         reply = await self._storage.run(script("read_job"), (self._job_key(job_id),), (int(brief), queue))
         now_ms, *names_and_values = count_reply(reply)
         if not names_and_values:
@@ -457,7 +459,7 @@ class Results:
             """Return the result from a notification or from Redis. A notification can also arrive during HGET."""
             return notified_result or await self._storage.call(key, "HGET", key, "value") or notified_result
 
-        with self._notifications.reading(key, receive):
+        with self._storage.idleness.staying_awake(), self._notifications.reading(key, receive):
             return await self._wait(key, timeout_s, read, instead)
 
     async def _wait(self, key: bytes, timeout_s: float, read: GetResult, instead: GetResult) -> bytes | None:
@@ -554,6 +556,7 @@ class Results:
 
         Raises REQUEST_TIMED_OUT if the change is stored, but too few replicas have confirmed it.
         """
+        await self._storage.idleness.wake()
         key = self._job_key(job_id)
         held = self._expiry.track_expiry(key, change.keep_ms)
         args = *first_args, *change.args, held, *change.fields

@@ -176,7 +176,7 @@ class Schedules:
         """
         keys = self._partition_keys(topic)
         share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, SCHEDULES_PARTITION), group)
-        check_writable(self._pressure, topic, keys)
+        await check_writable(self._pressure, topic, keys)
         script_keys = (*_list_script_keys(keys), share_keys.held, keys.unique)
         advanced = seen._replace(next_ms=next_ms)
         args = (topic.hex, name, seen.pack(), advanced.pack(), id, batch, group)
@@ -194,7 +194,7 @@ class Schedules:
         """
         keys = self._partition_keys(topic)
         if value:
-            check_writable(self._pressure, topic, keys)
+            await check_writable(self._pressure, topic, keys)
         no_group = ""
         args = (topic.hex, name, expected, value, id or new_id(), batch, no_group)
         return bool(await self._write(topic, "set_schedule", _list_script_keys(keys), args))

@@ -505,6 +505,7 @@ class Shares:
 
     async def write(self, topic: Topic, operation: str, keys: tuple[bytes, ...], args: Sequence[Any]) -> Any:
         """Run a script for a partition, and wait until as many copies have its result as acks=all requires."""
+        await self.storage.idleness.wake()
         replicas = self.copies(topic, key_slot(keys[0])) - 1
         reply, acked = await self.storage.run_acked(
             script(operation), keys, args, replicas=replicas, timeout_ms=self.timeout_ms

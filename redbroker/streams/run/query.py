@@ -142,6 +142,7 @@ class Stores:
         Raises RESOURCE_NOT_FOUND if the application has never run, or has no such store for queries, and
         UNSUPPORTED_VERSION if only a later version can read the store.
         """
+        await self.engine.storage.idleness.wake()  # or an idle sender could read from a former master
         application = await self._load_application()
         stored_names = application.stored_as() | self._plan.stored.stored_as()
         stored_name = stored_names.get(name, name)

@@ -41,7 +41,7 @@ def test_the_end_of_traffic_and_a_failed_row_are_reported_at_once() -> None:
 
 def test_the_outage_of_an_outbox_is_reported_when_it_begins_and_ends() -> None:
     reports = simulate(lambda _: 0, lambda now_s: OutboxState(0, 0, 0.0, outage_s=now_s if 10 <= now_s < 20 else 0))
-    assert list(reports)[:4] == [5, 10, 20, 35]
+    assert list(reports)[:4] == [5, 10, 20, 50]
 
 
 def test_a_counter_that_begins_again_does_not_change_the_rate() -> None:

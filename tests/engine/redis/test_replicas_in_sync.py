@@ -113,7 +113,7 @@ async def test_a_replica_that_has_left_may_be_promoted_while_nothing_is_written(
             await accepted(engine)
             promoted.command("REPLICAOF", "NO", "ONE")
             if refreshed:
-                await engine.storage.masters._refresh()
+                await engine.storage.masters.refresh()
             await asyncio.sleep(1.1)
             assert await put(engine, timeout_ms=700) is ErrorCode.NOT_ENOUGH_REPLICAS_AFTER_APPEND
 

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable
 
 from redbroker.base.errors import KafkaError
+from redbroker.engine.idleness import Idleness
 from redbroker.engine.redis.connection import Connection
 from redbroker.engine.redis.discovery import discover
 from redbroker.engine.redis.in_sync_pipeline import InSyncPipeline
@@ -18,6 +19,10 @@ from redbroker.engine.slots import SLOTS
 from redbroker.engine.storage import Address
 
 REFRESH_INTERVAL_S = 0.2
+IDLE_SILENCE_S = 25.0
+"""Proxies often close a connection after 30 s without a command."""
+IDLE_SILENCE_SEVERAL_S = 50.0
+"""Several masters mean more connections, and no such proxy. Gateways wait for a minute or more."""
 
 log = logging.getLogger("redbroker.engine.redis.storage")  # users filter logs by this name
 
@@ -26,7 +31,12 @@ class Masters:
     """The masters as this process knows them. It has no nodes before the first `apply`."""
 
     def __init__(
-        self, target: Target, topology: Topology, routes: RouteTable, create_node: Callable[[Address], Node]
+        self,
+        target: Target,
+        topology: Topology,
+        routes: RouteTable,
+        create_node: Callable[[Address], Node],
+        idleness: Idleness,
     ) -> None:
         self.topology = topology
         self.nodes: dict[Address, Node] = {}
@@ -38,6 +48,9 @@ class Masters:
         self._target = target
         self._routes = routes
         self._create_node = create_node
+        self._idleness = idleness
+        self._begun_count = 0  # of refreshes
+        self._applied_number = 0  # the latest of them that has succeeded
         self._loop = asyncio.get_running_loop()
         self._nodes_to_close: list[Node] = []  # also former masters: they stay connected until their last reply
         self._owners_at_last_refresh: list[Node] = []  # MOVED changes the route table in between
@@ -45,6 +58,13 @@ class Masters:
         self._may_refresh = True
         self._change_callbacks: list[Callable[[], None]] = []
         self._refresh_callbacks: list[Callable[[Topology], None]] = []
+
+    @property
+    def silence_max_s(self) -> float:
+        """How long a connection of an idle process may stay without a PING. It is 0 in any other process."""
+        if not self._idleness.is_idle:
+            return 0.0
+        return IDLE_SILENCE_SEVERAL_S if self.are_several else IDLE_SILENCE_S
 
     def ensure_node(self, address: Address) -> Node:
         """Return the node with this address. If there is none, create it and start to connect."""
@@ -91,15 +111,28 @@ class Masters:
 
         This is also needed if `storage_url` has a single address. After a failover, the address of a proxy or of a
         managed Redis leads to the new master, while open connections still lead to the old one.
-        """
-        if self.refresh_task is None and self._may_refresh:
-            self.refresh_task = self._loop.create_task(self._refresh())
 
-    async def _refresh(self) -> None:
-        """Read and apply the topology, and log a failure. Then wait, which keeps the next refresh from starting."""
+        Each caller has seen a sign of trouble, so this also wakes an idle process.
+        """
+        self._idleness.wake_soon()
+        if self.refresh_task is None and self._may_refresh:
+            self.refresh_task = self._loop.create_task(self._refresh_and_pause())
+
+    async def _refresh_and_pause(self) -> None:
+        """Refresh, and then wait, which keeps the next refresh from starting."""
+        await self.refresh()
+        await asyncio.sleep(REFRESH_INTERVAL_S)
+        self.refresh_task = None
+
+    async def refresh(self) -> None:
+        """Read the topology over new connections and apply it, unless a later read was faster. Log a failure."""
+        self._begun_count += 1
+        number = self._begun_count
         try:
             topology = await discover(self._target, list(self.nodes))
-            self.apply(topology)
+            if number > self._applied_number:
+                self._applied_number = number
+                self.apply(topology)
             self._last_refresh_error = ""
         except KafkaError as error:
             is_connected = any(node.pipeline.connection for node in self.nodes.values())
@@ -109,8 +142,6 @@ class Masters:
             self._last_refresh_error = error.message
         except Exception:
             log.exception("The masters of Redis cannot be determined")
-        await asyncio.sleep(REFRESH_INTERVAL_S)
-        self.refresh_task = None
 
     # --- using a topology ----------------------------------------------------------------------------------------
 

@@ -50,7 +50,7 @@ class CommandRouter:
         self.stats = storage.stats
         self.target = target
         self.routes = RouteTable(settings, has_voters=storage.keeps_in_sync)
-        self.masters = Masters(target, topology, self.routes, self._create_node)
+        self.masters = Masters(target, topology, self.routes, self._create_node, storage.idleness)
         self.epochs = EpochConfirmer(storage)
         self.sends_info_probe = True
         """Whether a new connection checks that scripts may run INFO. Only needed while the storage opens."""
