@@ -26,6 +26,7 @@ from redbroker.base.progress import DueStep, RerunCause
 from redbroker.base.types import TopicPartition
 from redbroker.client.config import warn_once
 from redbroker.client.consumer.presence import MemberPresence
+from redbroker.client.consumer.shared_jitter import wait_for_jitter
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.machines.assigned_group import HeartbeatResponse
 from redbroker.machines.assignors import NO_PARTITIONS, Partitions
@@ -41,7 +42,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 SPREAD_S = 0.005
-"""After a change, members send their heartbeats within this time, and not all at once."""
+"""After a change, processes send their heartbeats within this time, and not all at once."""
 RETRY_S = 0.1
 MENTION_AFTER_S = 3.0
 """A member that waits longer for partitions of other members says so, at the level INFO."""
@@ -198,7 +199,7 @@ class Membership:
                 self._is_heartbeat_due = False
                 self._heartbeat_count += 1
                 await self._wakeup.wait(self._engine.groups.wait_for_change(self.group, version, self._interval_s))
-                await asyncio.sleep(random.uniform(0, SPREAD_S))
+                await wait_for_jitter(self._engine, self.group, SPREAD_S)
         finally:
             unwatch()
             self._ended = True

@@ -7,6 +7,8 @@ The state machines in `redbroker/machines/` have the rules. This module loads a 
 batch, and stores the result by compare and set: 200 members that join at once need a few writes. If two workers change
 a group at the same time, one of them applies its events again to the other's result.
 
+Each write stores the whole group, and each handler of a pod is a member. So the events of one process stay together.
+
 A delayed request (JoinGroup until all members have joined, SyncGroup until the leader's) waits on the channel `wake`.
 """
 
@@ -64,6 +66,10 @@ CACHED_MAX = 10_000
 """Most groups in the cache of this process."""
 SWAP_ATTEMPTS = 30
 """How often a batch is applied again because another process has changed the group."""
+SMALL_BATCH = 32
+"""A batch of so many events is not divided after a lost race, because each part would write the whole group."""
+UNDIVIDED_ATTEMPTS = 10
+"""After so many attempts, a small batch is divided, too."""
 STALE_MS = 300
 """If a batch reaches Redis later than this, the process or Redis was paused: it is applied again."""
 STALE_ATTEMPTS = 3
@@ -101,6 +107,34 @@ def choose_batch_size(cached: CachedGroup) -> int:
         if assignment_count >= ASSIGNED_MAX:
             return event_count
     return min(len(cached.events), BATCH_MAX)
+
+
+async def gather_events(cached: CachedGroup) -> None:
+    """Wait until an iteration of the event loop adds no event to a group, or a small batch is complete.
+
+    Requests that have shared a reload of the topics continue one in each iteration. They should share a write, too.
+    """
+    count = 0
+    while count < len(cached.events) < SMALL_BATCH:
+        count = len(cached.events)
+        await asyncio.sleep(0)
+
+
+def take_events(cached: CachedGroup, count_max: int = BATCH_MAX) -> Events:
+    """Remove the next batch from the waiting events of a group, and return those whose requests were not cancelled."""
+    count = min(choose_batch_size(cached), count_max)
+    events = [cached.events.popleft() for _ in range(count)]
+    return [pending for pending in events if not pending.response.done()]
+
+
+def choose_retry_size(cached: CachedGroup, failed_size: int, attempt: int) -> int:
+    """Return the most events of the next attempt, after a batch of `failed_size` events was not stored.
+
+    A smaller batch is faster. Without halving, a process with many events might always lose the race, or be too late.
+    """
+    is_too_slow = attempt >= UNDIVIDED_ATTEMPTS or cached.paused_ms > 0
+    size_min = 1 if is_too_slow else SMALL_BATCH
+    return max(failed_size // 2, size_min)
 
 
 class Groups:
@@ -425,10 +459,10 @@ class Groups:
     async def _apply_waiting_events(self, cached: CachedGroup) -> None:
         """Apply the waiting events of a group, batch by batch, until there are none. An error fails a whole batch."""
         while cached.events:
-            events = [cached.events.popleft() for _ in range(choose_batch_size(cached))]
-            # Skip the events whose requests were cancelled.
-            events = [pending for pending in events if not pending.response.done()]
+            events: Events = []
             try:
+                await gather_events(cached)
+                events = take_events(cached)
                 await self._await_storage(cached.name, self._apply(cached, events))
             except KafkaError as error:
                 for pending in events:
@@ -446,7 +480,7 @@ class Groups:
     async def _apply(self, cached: CachedGroup, events: Events) -> None:
         """Apply events, store the group, and send the responses. Repeat that if another process was faster.
 
-        If storing fails, the later half of `events` is removed from that list and goes back to the queue of the group.
+        If storing fails, the list `events` changes: it gets events that have arrived meanwhile, or gives some back.
         Raises COORDINATOR_NOT_AVAILABLE after `SWAP_ATTEMPTS` attempts.
         """
         self._topics.check_lost()
@@ -470,11 +504,9 @@ class Groups:
                 batch.complete(cached)
                 return
             else:
-                # A smaller batch is faster. Otherwise, a process with many events might always lose the race.
-                half = max(1, len(events) // 2)
-                cached.events.extendleft(reversed(events[half:]))
-                del events[half:]
                 await asyncio.sleep(random.uniform(0, BACKOFF_S * min(attempt, 10)))
+                cached.events.extendleft(reversed(events))
+                events[:] = take_events(cached, choose_retry_size(cached, len(events), attempt))
         raise KafkaError(
             ErrorCode.COORDINATOR_NOT_AVAILABLE, f"Too many processes change group {cached.name!r} at the same time."
         )

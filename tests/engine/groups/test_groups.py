@@ -977,6 +977,47 @@ async def test_a_process_with_an_outdated_group_applies_each_event_once_and_in_o
 
 
 @pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("event_count", "lost_races", "writes"),
+    [(12, 3, 1), (100, 1, 2), (12, 11, 2)],
+    ids=["small", "large", "unlucky"],
+)
+async def test_a_lost_race_divides_only_a_batch_that_is_large_or_loses_often(
+    unchecked: Engine, other: Engine, monkeypatch: pytest.MonkeyPatch, event_count: int, lost_races: int, writes: int
+) -> None:
+    async def overtake(call: Call) -> Any:
+        await other.groups.step("g", heartbeat("other"))
+        return await call()
+
+    intercept(monkeypatch, unchecked, "swap_group", overtake, times=lost_races)
+    await asyncio.gather(*(unchecked.groups.step("g", heartbeat(f"m{number}")) for number in range(event_count)))
+    assert unchecked.groups.rebalances == {"g": writes}
+    assert len(await load_member_ids(other)) == event_count + 1
+
+
+@pytest.mark.virtual_time
+async def test_an_event_that_arrives_during_a_lost_race_shares_the_next_write(
+    unchecked: Engine, other: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    requests = []
+
+    async def overtake(call: Call) -> Any:
+        requests.append(asyncio.create_task(unchecked.groups.step("g", heartbeat("late"))))
+        await other.groups.step("g", heartbeat("other"))
+        return await call()
+
+    intercept(monkeypatch, unchecked, "swap_group", overtake)
+    await unchecked.groups.step("g", heartbeat("early"))
+    assert (await requests[0]).member_epoch == 3
+    assert unchecked.groups.rebalances == {"g": 1}
+
+
+async def test_joins_that_share_a_reload_of_the_topics_share_a_write(unchecked: Engine) -> None:
+    await asyncio.gather(*(unchecked.groups.consumer_heartbeat("g", heartbeat(f"m{number}")) for number in range(12)))
+    assert unchecked.groups.rebalances == {"g": 1}
+
+
+@pytest.mark.virtual_time
 async def test_a_request_that_loses_every_race_gets_a_retriable_error(
     unchecked: Engine, other: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
