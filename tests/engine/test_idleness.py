@@ -23,6 +23,7 @@ from redbroker.engine.shares.delayed import new_id
 from redbroker.engine.shares.schedules import Schedule
 from tests.support.clusters import a_cluster, a_master, a_sentinel, in_step
 from tests.support.moving_address import MovingAddress
+from tests.support.quorum import a_quorum
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -192,6 +193,23 @@ async def test_the_first_write_goes_to_the_master_that_sentinel_has_promoted() -
             await until(lambda: port in servers.sentinel.command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster"))
             await sender.append()
             assert servers.replica.command("XLEN", LOG) == 2
+
+
+async def test_with_voters_the_first_write_leaves_a_master_that_hangs() -> None:
+    with contextlib.ExitStack() as stack:
+        quorum = await asyncio.to_thread(stack.enter_context, a_quorum())
+        async with an_idle_sender(quorum.url, NO_POLLS) as sender:
+            assert not await sender.engine.storage.topology_check.check()  # type: ignore[attr-defined]
+            old = await asyncio.to_thread(quorum.master)
+            old.stop()
+
+            async def is_replaced() -> bool:
+                return await asyncio.to_thread(quorum.master) is not old
+
+            await until(is_replaced)
+            await sender.append()
+            new = await asyncio.to_thread(quorum.master)
+            assert new.command("XLEN", LOG) == 2
 
 
 async def test_a_loss_by_a_restart_is_reported_without_a_write() -> None:

@@ -128,7 +128,7 @@ async def test_a_replica_that_hangs_leaves_and_is_waited_for_when_it_is_back(mon
                 assert await put(engine) is ErrorCode.NONE
                 assert not await rejected(engine)
             in_step(master, 2)
-            await engine.storage.masters._refresh()  # type: ignore[attr-defined]
+            await engine.storage.masters.refresh()  # type: ignore[attr-defined]
             replica.command("REPLICAOF", "NO", "ONE")
             assert await rejected(engine)
 
