@@ -73,8 +73,9 @@ class RedisStore(RedisSets):
 
     async def create(self, priorities: bool) -> None:
         """Create the share group, unless there is a group with its name."""
-        key = GroupKeys(self._engine.settings.key_prefix, self._queue).head
-        if await self._engine.storage.call(key, "HEXISTS", key, "type"):  # the usual case, which needs no groups
+        keys = GroupKeys(self._engine.settings.key_prefix, self._queue)
+        stored_count = await self._engine.storage.call(keys.head, "EXISTS", keys.head, keys.state)
+        if stored_count == 2:  # the usual case, in which a sender need not build groups
             return
         topics = list_priority_topics(self._queue) if priorities else [self._queue]
         await self._engine.share_offsets.create(self._queue, topics)
