@@ -125,11 +125,6 @@ def for_database(script: Script, database: int) -> Script:
     return replace(script, source=source, sha=hashlib.sha1(source).hexdigest().encode())
 
 
-def read_lua_files() -> list[str]:
-    """Return the text of each script and library. That takes much less time than `all_scripts`."""
-    return [_read_file(path) for path in LUA.rglob("*.lua")]
-
-
 def find_scripts(pattern: re.Pattern[bytes]) -> list[Script]:
     """Return the scripts that have a pattern in their file or in one of their libraries, and link no others."""
     matching = {path for path in LUA.rglob("*.lua") if pattern.search(_read_file(path).encode())}

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from functools import cache
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from redbroker.base.errors import ErrorCode
@@ -21,7 +20,7 @@ from redbroker.engine.redis.checks import Finding, check_version
 from redbroker.engine.redis.probes import Probes, build_harmless_probes, probe_masters
 from redbroker.engine.redis.reply_errors import ACL_FIX, ENABLE_FIX, is_refusal, translate
 from redbroker.engine.redis.service.service import INFO_PROBE
-from redbroker.engine.scripts import read_lua_files, script
+from redbroker.engine.scripts import script
 from redbroker.engine.storage import Argument, Storage, StorageError, parse_info
 
 if TYPE_CHECKING:
@@ -107,6 +106,12 @@ their number), and unknown. Up to 0.7, a process started with those of the last 
 CHECK_ARGUMENTS = 5
 ALL_KEYS = "all keys"
 """Stands for the permission to use RedBroker's keys, among the names of commands."""
+SCRIPT_COMMANDS = """
+    DEL EXISTS EXPIRE GET HDEL HEXISTS HGET HGETALL HINCRBY HKEYS HLEN HMGET HRANDFIELD HSET HSETNX HVALS INFO LPOP
+    LRANGE LTRIM PERSIST PEXPIRE RENAME RPUSH SET SPUBLISH TIME TTL UNLINK XADD XRANGE XREVRANGE XTRIM ZADD ZCARD ZCOUNT
+    ZRANGE ZRANGEBYSCORE ZREM ZREMRANGEBYRANK ZREMRANGEBYSCORE ZREVRANGE ZREVRANGEBYSCORE ZSCORE
+"""
+"""The commands that scripts call. The ACLs of users list them, so add none. A test compares them with the files."""
 COMMAND_IN_SCRIPT = re.compile(r"redis\.p?call\(\s*'([A-Z]+)'")
 SHOWN_RULES_MAX = 5
 
@@ -120,22 +125,13 @@ class CheckResult(NamedTuple):
     unknown: set[str]
 
 
-@cache
-def script_commands() -> frozenset[str]:
-    """Return the names of all commands that scripts call."""
-    commands: set[str] = set()
-    for text in read_lua_files():
-        commands.update(COMMAND_IN_SCRIPT.findall(text))
-    return frozenset(commands)
-
-
 def format_acl_rules(prefix: str, *, worker: bool) -> str:
     """Return the rules of `ACL SETUSER` for the Redis user of workers, or of apps.
 
     Applying these rules to an existing user does not change its passwords.
     """
     keys = f"~{prefix}:* ~{prefix}-security:*" if worker else f"~{prefix}:*"
-    commands = sorted({*script_commands(), *COMMANDS, *CLUSTER, *OPTIONAL_COMMANDS})
+    commands = sorted({*SCRIPT_COMMANDS.split(), *COMMANDS, *CLUSTER, *OPTIONAL_COMMANDS})
     command_rules = " ".join(map(_format_rule, commands))
     return f"on resetkeys {keys} {COPY_LIST_RULE} resetchannels &{prefix}:* -@all {command_rules}"
 
@@ -316,7 +312,7 @@ def build_check_requests(settings: Settings, *, cluster: bool, voters: bool) -> 
 
     Each is mapped to its command or rule.
     """
-    commands = {*script_commands(), *COMMANDS}
+    commands = {*SCRIPT_COMMANDS.split(), *COMMANDS}
     if cluster:
         commands.update(CLUSTER)
     needed = sorted(commands.difference(OPTIONAL_COMMANDS))

@@ -15,7 +15,7 @@ from redbroker import Consumer, Producer
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.redis import permissions
-from redbroker.engine.redis.permissions import format_acl_rules, format_voter_rules, script_commands
+from redbroker.engine.redis.permissions import COMMAND_IN_SCRIPT, SCRIPT_COMMANDS, format_acl_rules, format_voter_rules
 from redbroker.engine.scripts import LUA
 from redbroker.engine.storage import StorageError
 from redbroker.settings.config import Settings
@@ -64,6 +64,8 @@ async def test_the_acl_has_every_command_in_the_code(valkey: Server) -> None:
     calls = sum(len(re.findall(r"redis\.p?call\(", path.read_text())) for path in LUA.rglob("*.lua"))
     named = sum(len(re.findall(r"redis\.p?call\(\s*'[A-Z]+'", path.read_text())) for path in LUA.rglob("*.lua"))
     assert calls == named + 1
+    in_scripts = set(COMMAND_IN_SCRIPT.findall("".join(path.read_text() for path in LUA.rglob("*.lua"))))
+    assert in_scripts == set(SCRIPT_COMMANDS.split())
     known = commands_of(valkey)
     allowed = {
         rule[1:].upper().replace("|", " ") for rule in format_acl_rules("rb", worker=True).split() if rule[0] == "+"
@@ -72,7 +74,7 @@ async def test_the_acl_has_every_command_in_the_code(valkey: Server) -> None:
     containers = {name.partition(" ")[0] for name in known if " " in name}
     needed = {word for word in sent_by_python() if word in known} - containers - NOT_SENT
     assert {"XRANGE", "CLUSTER SLOTS", "WAIT"} <= needed
-    assert (needed | script_commands()) - allowed == {"FCALL", "FUNCTION LOAD"}  # only for redis/service/
+    assert (needed | in_scripts) - allowed == {"FCALL", "FUNCTION LOAD"}  # only for redis/service/
 
 
 async def test_voters_have_every_command_in_their_code(valkey: Server) -> None:
