@@ -3,7 +3,10 @@
 A `KafkaError` is expected, because Redis or a broker can be away, which its connection logs. Any other error is a
 fault, and is logged with its traceback.
 
-This is not for work whose error must end its runner, command or process, such as the renewal of a job's lock.
+The tasks of a process wake together, at ticks. In an idle process, each wake-up costs more than the work that follows
+it, because the caches of the processor are cold.
+
+`repeat` is not for work whose error must end its runner, command or process, such as the renewal of a job's lock.
 """
 
 from __future__ import annotations
@@ -16,11 +19,13 @@ from collections.abc import Awaitable, Callable
 from typing import NoReturn
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.ticks import shorten_to_tick
 from redbroker.base.timeouts import wait_for_event
 
 log = logging.getLogger("redbroker.client.periodic")  # programs set the level of the SDK with `redbroker.client`
 
+TICK_S = 0.25
+EARLY_S = 0.002
+"""A timer can run so much too early. The time then counts as the tick for which it was set."""
 FAULT_DELAY_S = 1.0
 """The delay after a fault, so that a round which always fails cannot keep the event loop busy."""
 REMINDER_S = 60.0
@@ -41,7 +46,7 @@ async def repeat(
     """Call `work` again and again, until the task is cancelled.
 
     name        names the work in the log, as the subject of a sentence: "The check of the memory"
-    interval_s  the delay before each round, or a function that returns it. It ends at a tick: see `ticks.py`
+    interval_s  the delay before each round, or a function that returns it. It ends at a tick
     first_s     another delay before the first round; with 0, there is none
     wake_up     ends the delay when it is set. It is cleared before each round
     """
@@ -98,3 +103,17 @@ async def _run_round(name: str, work: Work) -> None:
             await result
     except KafkaError as error:
         log.debug("%s has failed, and will be repeated: %s", name, error)
+
+
+def shorten_to_tick(delay_s: float) -> float:
+    """Return the delay until the last multiple of `TICK_S` within `delay_s`. A delay below `TICK_S` stays as it is."""
+    if delay_s < TICK_S:
+        return delay_s
+    now_s = asyncio.get_running_loop().time()
+    past_tick_s = (now_s + delay_s + EARLY_S) % TICK_S - EARLY_S
+    return delay_s - past_tick_s
+
+
+async def sleep_to_tick(delay_s: float) -> None:
+    """Sleep for `delay_s`, or for up to `TICK_S` less, so that other loops wake at the same time."""
+    await asyncio.sleep(shorten_to_tick(delay_s))

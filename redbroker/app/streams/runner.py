@@ -26,9 +26,8 @@ from redbroker.app.streams.topics import has_earlier_version
 from redbroker.base.background import TaskSet, cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
-from redbroker.base.periodic import repeat
+from redbroker.base.periodic import repeat, shorten_to_tick, sleep_to_tick
 from redbroker.base.progress import STALLED_S, DueStep, RerunCause
-from redbroker.base.ticks import shorten_to_tick, sleep_to_tick
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock, ManualClock

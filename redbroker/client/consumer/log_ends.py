@@ -10,7 +10,7 @@ import contextlib
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.ticks import sleep_to_tick
+from redbroker.base.periodic import sleep_to_tick
 from redbroker.client.consumer.partition_state import PartitionState, get_end_offset
 
 if TYPE_CHECKING:

@@ -13,8 +13,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError
-from redbroker.base.periodic import repeat_after
-from redbroker.base.ticks import sleep_to_tick
+from redbroker.base.periodic import repeat_after, sleep_to_tick
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.machines.presence import GRACE_S, Sighting, Suspects, observe
 

@@ -25,8 +25,7 @@ import orjson
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError
-from redbroker.base.periodic import repeat_after
-from redbroker.base.ticks import shorten_to_tick
+from redbroker.base.periodic import repeat_after, shorten_to_tick
 from redbroker.base.types import split_into_chunks
 from redbroker.base.units import format_count
 from redbroker.engine.groups.group_list import encode_summary

@@ -81,7 +81,7 @@ class RedisStorage:
         self._router = CommandRouter(self, settings, target, topology, self._scripts)
         self._routes = self._router.routes
         self.masters = self._router.masters
-        self.topology_check = TopologyCheck(self)
+        self.topology_check = TopologyCheck(self, self.masters, target.access, settings)
         self._login_renewal: asyncio.Task[None] | None = None
         if target.access.can_change:
             self._login_renewal = self._loop.create_task(renew_logins(target.access, self.masters.list_connections))

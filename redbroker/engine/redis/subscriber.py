@@ -18,7 +18,7 @@ from typing import Any, Protocol
 
 import hiredis
 
-from redbroker.base.ticks import shorten_to_tick
+from redbroker.base.periodic import shorten_to_tick
 from redbroker.engine.poll_interval import IntervalMultiplier
 from redbroker.engine.redis.connection import Connection, Owner, open_connection
 from redbroker.engine.redis.resp import encode

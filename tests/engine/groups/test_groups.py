@@ -358,7 +358,7 @@ async def test_members_stay_if_redis_had_too_few_replicas(engine: Engine, valkey
     with configured(valkey, "min-replicas-to-write", "1"):
         assert await error_of(member.heartbeat()) is ErrorCode.COORDINATOR_NOT_AVAILABLE
         await asyncio.sleep(0.5)
-    await until_called(Maintenance, "run_round")  # before the next heartbeat
+    await until_called(Maintenance, "_check_all")  # before the next heartbeat
     assert await member.heartbeat()
 
 
@@ -389,7 +389,7 @@ async def test_members_stay_if_the_worker_was_paused(engine: Engine) -> None:
     await member.enter()
     await asyncio.sleep(0.2)
     block_loop(1.3)
-    await until_called(Maintenance, "run_round")
+    await until_called(Maintenance, "_check_all")
     assert await member.heartbeat()
 
 

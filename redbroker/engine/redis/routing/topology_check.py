@@ -23,9 +23,11 @@ from redbroker.engine.redis.replicas import parse_following_clients
 from redbroker.engine.storage import parse_info
 
 if TYPE_CHECKING:
-    from redbroker.engine.redis.storage import RedisStorage
+    from redbroker.engine.redis.routing.masters import Masters
+    from redbroker.engine.redis.target import Access
     from redbroker.engine.redis.topology import Master, Topology
-    from redbroker.engine.storage import Address
+    from redbroker.engine.storage import Address, Storage
+    from redbroker.settings.config import Settings
 
 IDLE_POLL_SHARE = 0.75
 """An idle process polls after this part of `Masters.silence_max_s`, so that the poll saves the PING."""
@@ -34,9 +36,11 @@ IDLE_POLL_SHARE = 0.75
 class TopologyCheck:
     """Compares the known topology with what the masters reply."""
 
-    def __init__(self, storage: RedisStorage) -> None:
+    def __init__(self, storage: Storage, masters: Masters, access: Access, settings: Settings) -> None:
         self._storage = storage
-        self._masters = storage.masters
+        self._masters = masters
+        self._access = access
+        self._settings = settings
         self._idleness = storage.idleness
         self._loop = asyncio.get_running_loop()
         self._checked_s = self._loop.time()
@@ -94,7 +98,7 @@ class TopologyCheck:
         if reconnect:
             address = topology.masters[0].address
             try:
-                (reply,) = await ask(address, self._storage.target.access, ("INFO", "replication"))
+                (reply,) = await ask(address, self._access, ("INFO", "replication"))
             except (OSError, KafkaError):
                 return {}
             return {str(address): reply}
@@ -122,7 +126,7 @@ class TopologyCheck:
         if connection is None:
             return None
         try:
-            async with timeout(self._storage.settings.storage_timeout_ms / 1000 / 10):
+            async with timeout(self._settings.storage_timeout_ms / 1000 / 10):
                 slots, info, shards = await connection.ask(*CLUSTER_COMMANDS)
                 nodes = None
                 if isinstance(shards, Exception):  # it may be forbidden
