@@ -125,7 +125,8 @@ FLEET_ROWS = (
         for kind, title in FLEET_PROCESSES.items()
         for cost, unit in FLEET_COSTS.items()
     ),
-    Measure("series", "a topic whose `Retry()` and `dlq=` were never needed", "series", at_most=120),
+    Measure("series", "a topic, with retry topics that were never needed", "series", at_most=120),
+    Measure("dlq_series", "its empty dead-letter topic", "series"),
     Measure("first_scrape", "the first scrape of a worker", "commands"),
     Measure("scrape", "the next scrape", "commands"),
     Measure("doctor", "`redbroker doctor`", "commands"),

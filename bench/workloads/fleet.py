@@ -24,7 +24,9 @@ PODS = 3
 """Of each service that runs."""
 DEPLOYED_TOPICS = 12
 SETTLE_S = 20.0
-"""After so long, a process is elected, senders count as idle, and groups have their assignments."""
+"""After so long, groups have their assignments."""
+SENDER_SETTLE_S = 40.0
+"""After so long, a sender is idle, and has reported that its rate is 0."""
 WINDOW_S = 30.0
 """A multiple of the intervals of periodic calls."""
 SHORT_WINDOW_S = 10.0
@@ -45,7 +47,7 @@ LARGE = Size(services=30, running_services=4, senders=12)
 
 
 def fleet(contender: Contender, sizes: Sizes) -> Samples:
-    """Run each part on a cluster of its own, two at once: they mostly wait. `--quick` has only the small size."""
+    """Run each part on a cluster of its own, three at once: they mostly wait. `--quick` has only the small size."""
     parts = {
         "large": partial(measure_size, contender, LARGE),
         "small": partial(measure_size, contender, SMALL),
@@ -55,7 +57,7 @@ def fleet(contender: Contender, sizes: Sizes) -> Samples:
     }
     if sizes is QUICK:
         del parts["large"]
-    with ThreadPoolExecutor(2) as threads:
+    with ThreadPoolExecutor(3) as threads:
         futures = {name: threads.submit(part) for name, part in parts.items()}
     samples = {}
     for part_name, future in futures.items():
@@ -93,12 +95,12 @@ def count_commands(fleet: Fleet, *words: str) -> float:
 def measure_idle_processes(fleet: Fleet, services: list[str], senders: int) -> Counts:
     """Start one sender, which is elected, then more senders, and then pods. Return the costs of one of each."""
     fleet.start("send")
-    with_elected = measure_settled(fleet)
+    with_elected = measure_settled(fleet, SENDER_SETTLE_S)
     fleet.start("send", senders)
-    with_senders = measure_settled(fleet)
+    with_senders = measure_settled(fleet, SENDER_SETTLE_S)
     for service in services:
         fleet.start("handle", PODS, name=service, topics=HANDLERS)
-    with_pods = measure_settled(fleet)
+    with_pods = measure_settled(fleet, SETTLE_S)
     rows = {}
     for name in with_elected:
         rows[f"elected_{name}"] = with_elected[name]
@@ -107,9 +109,9 @@ def measure_idle_processes(fleet: Fleet, services: list[str], senders: int) -> C
     return rows
 
 
-def measure_settled(fleet: Fleet) -> Counts:
+def measure_settled(fleet: Fleet, settle_s: float) -> Counts:
     """Wait until the processes are idle, and return the costs of all of them."""
-    time.sleep(SETTLE_S)
+    time.sleep(settle_s)
     rates = fleet.measure_rates(WINDOW_S)
     return {
         "commands": rates["commands"],
@@ -138,10 +140,13 @@ def measure_scrape(fleet: Fleet, topic: str) -> Counts:
         first_scrape = fleet.count(scrape, idle_rates)
         idle_rates = fleet.measure_rates(SHORT_WINDOW_S)  # meanwhile, the cached metrics expire
         next_scrape = fleet.count(scrape, idle_rates)
+    all_series = sum(f'topic="{topic}' in line for line in lines)
+    dlq_series = sum(f'topic="{topic}.dlq"' in line for line in lines)
     return {
         "first_scrape": first_scrape["commands"],
         "scrape": next_scrape["commands"],
-        "series": sum(f'topic="{topic}' in line for line in lines),
+        "series": all_series - dlq_series,
+        "dlq_series": dlq_series,
     }
 
 
