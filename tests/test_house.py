@@ -188,6 +188,65 @@ def test_the_rule_finds_each_way_to_use_a_private_name() -> None:
     assert not find_names("import os; os._exit(0); os.__name__; other._clear()")
 
 
+ENDLESS_LOOPS = {
+    "base/periodic.py": "keep_running",
+    # An error stops the runner or the app: their supervisor gets it.
+    "app/handlers/finished_retries.py": "run",
+    "app/handlers/runner.py": "_read_records _commit_regularly",
+    "app/jobs/limits/limiter.py": "run",
+    "app/jobs/limits/parked_jobs.py": "run",
+    "app/jobs/locks.py": "renew_regularly",
+    "app/jobs/membership.py": "run",
+    "app/jobs/queue.py": "keep_schedules",
+    "app/jobs/scheduler.py": "_send_whenever_due",
+    "app/jobs/sets/keeper.py": "run",
+    "app/streams/runner.py": """_read_records _run_task _follow_upstream _watch_quiet_tasks _keep_topics
+        _commit_regularly _check_commits_regularly""",
+    "streams/run/tasks/task.py": "run",
+    # The next poll of the consumer raises the error.
+    "client/consumer/assignment.py": "follow_topics",
+    "client/consumer/commits.py": "commit_regularly",
+    "client/consumer/fetcher.py": "run",
+    "client/consumer/log_ends.py": "run",
+    "client/consumer/lost_commits.py": "run",
+    # An error ends the command or the voter.
+    "cli/output.py": "watch",
+    "engine/quorum/keeper.py": "run",
+    "engine/quorum/voter_port.py": "_accept",
+    "operations/mirror/mirror.py": "_repeat",
+    # An error is not noticed while the member runs.
+    "engine/redis/routing/presence.py": "hold",
+}
+"""The asynchronous functions that have an endless loop of their own."""
+
+
+def has_endless_loop(function: ast.AST) -> bool:
+    """Return whether a function has a `while True` without `break`, `return` or `yield`."""
+    for loop in ast.walk(function):
+        if isinstance(loop, ast.While) and isinstance(loop.test, ast.Constant) and not any(map(can_leave, loop.body)):
+            return True
+    return False
+
+
+def can_leave(node: ast.AST) -> bool:
+    if isinstance(node, ast.While | ast.For | ast.AsyncFor):  # its `break` leaves only this inner loop
+        return any(isinstance(inner, ast.Return | ast.Yield) for inner in ast.walk(node))
+    return isinstance(node, ast.Break | ast.Return | ast.Yield) or any(map(can_leave, ast.iter_child_nodes(node)))
+
+
+def test_no_endless_loop_can_end_unnoticed() -> None:
+    package = ROOT / "redbroker"
+    loops = set()
+    for path in MODULES:
+        if package in path.parents and "while True" in path.read_text():
+            for node in ast.walk(parsed(path)):
+                if isinstance(node, ast.AsyncFunctionDef) and has_endless_loop(node):
+                    loops.add((str(path.relative_to(package)), node.name))
+    listed = {(module, name) for module, names in ENDLESS_LOOPS.items() for name in names.split()}
+    assert not loops - listed, "use redbroker/base/periodic.py, or add the loop to ENDLESS_LOOPS"
+    assert not listed - loops, "remove these from ENDLESS_LOOPS"
+
+
 PLAIN_WORDS = {
     r"(tells?|told|telling)": "return, report, raise, show",
     r"hear[sd]?": "receive, read, get",
