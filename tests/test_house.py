@@ -243,8 +243,8 @@ def test_no_endless_loop_can_end_unnoticed() -> None:
                 if isinstance(node, ast.AsyncFunctionDef) and has_endless_loop(node):
                     loops.add((str(path.relative_to(package)), node.name))
     listed = {(module, name) for module, names in ENDLESS_LOOPS.items() for name in names.split()}
-    assert not loops - listed, "use redbroker/base/periodic.py, or add the loop to ENDLESS_LOOPS"
-    assert not listed - loops, "remove these from ENDLESS_LOOPS"
+    assert not loops - listed, f"{loops - listed}: use redbroker/base/periodic.py, or add the loop to ENDLESS_LOOPS"
+    assert not listed - loops, f"remove {listed - loops} from ENDLESS_LOOPS"
 
 
 PLAIN_WORDS = {
