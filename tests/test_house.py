@@ -191,7 +191,6 @@ def test_the_rule_finds_each_way_to_use_a_private_name() -> None:
 ENDLESS_LOOPS = {
     "base/periodic.py": "keep_running",
     # An error stops the runner or the app: their supervisor gets it.
-    "app/handlers/finished_retries.py": "run",
     "app/handlers/runner.py": "_read_records _commit_regularly",
     "app/jobs/limits/limiter.py": "run",
     "app/jobs/limits/parked_jobs.py": "run",
@@ -207,15 +206,12 @@ ENDLESS_LOOPS = {
     "client/consumer/assignment.py": "follow_topics",
     "client/consumer/commits.py": "commit_regularly",
     "client/consumer/fetcher.py": "run",
-    "client/consumer/log_ends.py": "run",
     "client/consumer/lost_commits.py": "run",
     # An error ends the command or the voter.
     "cli/output.py": "watch",
     "engine/quorum/keeper.py": "run",
     "engine/quorum/voter_port.py": "_accept",
     "operations/mirror/mirror.py": "_repeat",
-    # An error is not noticed while the member runs.
-    "engine/redis/routing/presence.py": "hold",
 }
 """The asynchronous functions that have an endless loop of their own."""
 

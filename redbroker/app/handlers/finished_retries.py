@@ -9,16 +9,13 @@ a record was repaired. The engine deletes them together with the offsets: see `e
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import re
 import time
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.app.topics.own_topics import DEAD_LETTER_RETENTION_MS
-from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat
 from redbroker.base.retry_topics import RERUN_SUFFIX
 from redbroker.base.types import TopicPartition
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS
@@ -30,8 +27,6 @@ if TYPE_CHECKING:
     from redbroker.client.types import OffsetAndMetadata
     from redbroker.engine.interface import ClientEngine
 
-
-log = logging.getLogger(get_earlier_logger_name(__name__))
 
 PURGE_S = 30.0
 
@@ -51,18 +46,18 @@ class FinishedRetries:
         A failover can lose the newest commits. So only records that were finished one interval ago are deleted.
         """
         previous_offsets: Mapping[TopicPartition, int] = {}
-        while True:
-            await asyncio.sleep(PURGE_S)
-            try:
-                offsets = await self._load_finished_offsets()
-                safe_offsets = {
-                    partition: min(previous_offsets[partition], offsets[partition])
-                    for partition in previous_offsets.keys() & offsets
-                }
-                await self._delete_before(safe_offsets)
-                previous_offsets = offsets
-            except KafkaError as error:
-                log.debug("%s: finished retries will be deleted later: %s", self._subscription.topic.name, error)
+
+        async def purge() -> None:
+            nonlocal previous_offsets
+            offsets = await self._load_finished_offsets()
+            safe_offsets = {
+                partition: min(previous_offsets[partition], offsets[partition])
+                for partition in previous_offsets.keys() & offsets
+            }
+            await self._delete_before(safe_offsets)
+            previous_offsets = offsets
+
+        await repeat("The deletion of finished retries", purge, PURGE_S)
 
     async def delete(self) -> None:
         """Delete all retries that are committed, also the newest ones. Repairs stay for their time."""

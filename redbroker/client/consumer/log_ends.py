@@ -6,11 +6,10 @@ its lag grows.
 
 from __future__ import annotations
 
-import contextlib
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
-from redbroker.base.periodic import sleep_to_tick
+from redbroker.base.periodic import repeat_after, sleep_to_tick
 from redbroker.client.consumer.partition_state import PartitionState, get_end_offset
 
 if TYPE_CHECKING:
@@ -33,14 +32,16 @@ class LogEnds:
 
     async def run(self) -> None:
         """Look up the outdated ends every `REFRESH_S`, until cancelled. After an error, an end stays as it was."""
-        while True:
-            for state in self._partitions.values():
-                state.was_read_lately = False
-            await sleep_to_tick(REFRESH_S)
-            outdated = self._select_outdated()
-            if outdated:
-                with contextlib.suppress(KafkaError):
-                    await self._refresh(outdated)
+        await repeat_after("The lookup of the log ends", self._refresh_outdated, self._wait)
+
+    async def _wait(self) -> None:
+        for state in self._partitions.values():
+            state.was_read_lately = False
+        await sleep_to_tick(REFRESH_S)
+
+    async def _refresh_outdated(self) -> None:
+        if outdated := self._select_outdated():
+            await self._refresh(outdated)
 
     def _select_outdated(self) -> list[PartitionState]:
         """Return the partitions that were not read lately, except those for which a read waits at the end."""

@@ -437,6 +437,11 @@ class Groups:
         """Return whether this process has used a group lately."""
         return name in self._cache
 
+    def forget(self, name: str) -> None:
+        """Drop a group from the cache, unless events are being applied to it."""
+        if name in self._cache and not self._cache[name].busy:
+            del self._cache[name]
+
     # --- load, apply, compare and set --------------------------------------------------------------------------------
 
     def _get_cached(self, name: str) -> CachedGroup:

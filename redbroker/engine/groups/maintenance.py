@@ -223,10 +223,40 @@ class Maintenance:
         finally:
             self._tasks.cancel()
 
-    async def check_share_groups(self) -> None:
-        """Check each share group that has members, also if this process does not use it."""
-        groups = await self._groups.list(types=["share"])
-        await self._check_all([group.name for group in groups if group.state != EMPTY])
+    async def check_unwatched(self, on_error: Callable[[KafkaError], None]) -> None:
+        """Remove the dead members of groups that no process watches. Their offsets stay.
+
+        Redis may just have been away. So this acts only on sessions that are overdue, which first start once more.
+        """
+        names = [group.name for group in await self._groups.list() if group.state != EMPTY]
+        with_expired = []
+        for name in names:
+            try:
+                if await self._find_expired(name, NEVER_OVERDUE_MS):
+                    with_expired.append(name)
+            except KafkaError as error:
+                on_error(error)
+        if with_expired:
+            await asyncio.sleep(OVERDUE_MS / 1000)  # a process that watches the group acts meanwhile
+        for name in with_expired:
+            try:
+                await self._expire_overdue(name)
+            except KafkaError as error:
+                on_error(error)
+
+    async def _find_expired(self, name: str, overdue_ms: int) -> tuple[str, ...]:
+        keys = GroupKeys(self._settings.key_prefix, name)
+        status = await load_status(self._groups, keys, name, renew=False, overdue_ms=overdue_ms)
+        return status.expired
+
+    async def _expire_overdue(self, name: str) -> None:
+        if expired_ids := await self._find_expired(name, OVERDUE_MS):
+            is_used = self._groups.is_cached(name)
+            try:
+                await self.expire(name, expired_ids)
+            finally:
+                if not is_used:  # or this process would maintain the group from now on, and let its offsets expire
+                    self._groups.forget(name)
 
     async def catch_up(self, names: Iterable[str]) -> None:
         """Remove the members of these groups whose session has just ended, so that a request does not see them.

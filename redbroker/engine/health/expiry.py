@@ -9,8 +9,10 @@ The two are in different slots. So each change schedules a check soon after it, 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat
 from redbroker.engine.keys import MetaKeys
 from redbroker.engine.poll_interval import compute_interval_multiplier
@@ -35,6 +37,8 @@ class Expiry:
         self._storage = storage
         self._pressure = pressure
         self._deadlines_key = MetaKeys(prefix).deadlines
+        self.on_error: Callable[[KafkaError], None] = lambda error: None
+        """Called with each error for which a hash is skipped."""
         # Hashes that could not be added to `deadlines`.
         self._unscheduled: set[bytes] = set()
 
@@ -98,6 +102,8 @@ class Expiry:
         for key, left_ms in zip(due_keys, replies, strict=True):
             if isinstance(left_ms, int):  # after an error, the hash is due again when the claim ends
                 changes += (key, claim, left_ms)
+            elif isinstance(left_ms, KafkaError):
+                self.on_error(left_ms)
         if changes:
             await self._change_deadlines(*changes)
         return len(due_keys)

@@ -1,7 +1,8 @@
 """Elects the process that maintains while no worker runs.
 
 The elected process holds a lease. Another one takes it when it has ended, or at once if it has a higher `Rank`. The
-lease only saves work: two processes that maintain at once do no harm. So the holder goes on while it cannot renew.
+lease only saves work: two processes that maintain at once do no harm. So the holder goes on while it cannot renew,
+and if the lease stays out of reach until a round is overdue, all processes maintain.
 
 A process can only stand in for others if it does the same. So those with other settings of the janitor have an election
 of their own, and so do those of a Redis user that lacks a permission.
@@ -50,6 +51,8 @@ SENDER_STEPS = 2
 """A mere sender asks so many steps later than a reader, which would take the lease from it anyway."""
 HINDERED_S = 60.0
 """How long a process has a lower rank after a master did not respond to it. All others ask within that time."""
+TERM_S_MIN = 300.0
+"""A newer holder does not make way for that reason. The master may be away for all, and compactions must end."""
 RESIGN_S = 0.5
 """How long a process that ends waits for Redis. Otherwise its lease expires."""
 UNREACHABLE = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.REQUEST_TIMED_OUT)
@@ -102,6 +105,8 @@ class Election:
         self._asked_with: object = None  # the situation at the last request; in another one, it asks at once
         self._held_key: bytes | None = None
         self._hindered_until_s = -math.inf
+        self._elected_s = 0.0
+        self._failing_since_s = math.inf  # since when the requests for the lease fail
         self._lacks_permission = False
         self.has_only_senders = False
         """Whether the last request has found no worker, and a mere sender as the holder."""
@@ -121,7 +126,7 @@ class Election:
         """Make way for other processes if this error of the janitor may not happen to them."""
         if error.code is ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
             self._lacks_permission = True
-        elif error.code in UNREACHABLE:
+        elif error.code in UNREACHABLE and self._now_s() - self._elected_s >= TERM_S_MIN:
             self._hindered_until_s = self._now_s() + HINDERED_S
 
     async def step(self, *, reads: bool) -> None:
@@ -140,6 +145,7 @@ class Election:
             await self._workers.refresh()
         if self._workers.live():
             self._held_key = None
+            self._failing_since_s = math.inf
             self.has_only_senders = False
             return
         if self._pressure.is_memory_short and not reads:  # nor that a shortage is over
@@ -175,19 +181,27 @@ class Election:
         elif not self.is_elected:
             log.debug("No worker runs, and this process is elected to maintain the topics.")
             self._held_key = key
+            self._elected_s = self._now_s()
             self.trimmed_s = self._now_s() - outcome.trimmed_ago_ms / 1000
 
     async def _claim(self, key: bytes, rank: Rank, lease_ms: int) -> Outcome:
-        """Run elect.lua. A process that may not do so cannot rely on another one, and counts as elected."""
+        """Run elect.lua. A process that may not, or cannot for too long, counts as elected."""
         trimmed_ago_ms = round((self._now_s() - self.trimmed_s) * 1000)
         arguments = (self._holder, rank.encode(), lease_ms, trimmed_ago_ms)
         try:
             reply = await self._storage.run(script("elect"), (key, self._keys.changes), arguments, fail_fast=True)
         except KafkaError as error:
-            if error.code is not ErrorCode.CLUSTER_AUTHORIZATION_FAILED:
+            self._failing_since_s = min(self._failing_since_s, self._now_s())
+            if error.code is not ErrorCode.CLUSTER_AUTHORIZATION_FAILED and not self._has_failed_too_long(lease_ms):
                 raise
             return Outcome(wait_ms=0, holder_rank=rank.encode(), trimmed_ago_ms=trimmed_ago_ms)
+        self._failing_since_s = math.inf
         return Outcome._make(reply)
+
+    def _has_failed_too_long(self, lease_ms: int) -> bool:
+        """Return whether a round would be overdue if the holder had died. A failover of the lease ends sooner."""
+        interval_ms = 0 if self._pressure.is_memory_short else self._settings.retention_check_ms
+        return self._now_s() - self._failing_since_s > max(lease_ms, interval_ms) / 1000
 
     def _describe_situation(self, reads: bool) -> object:
         return self._rank(reads), self._build_key(), bool(self._workers.live())

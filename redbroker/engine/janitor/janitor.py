@@ -165,7 +165,7 @@ class Janitor:
         topics = [topic for topic in self._topics.all().values() if is_selected(topic)]
         partitions = []
         if not self._workers.live():
-            if topics:  # an idle process may have missed that records must be kept for longer
+            if topics and self._storage.idleness.is_idle:  # it may have missed that records must be kept for longer
                 with contextlib.suppress(KafkaError):
                     await self._topics.refresh()
             for topic in filter(is_selected, self._topics.all().values()):

@@ -110,7 +110,7 @@ class ReplicaCounts:
     async def share_count(self) -> None:
         """Raise the stored count to that of this process, and the other way round, if Redis stores one."""
         if self._is_storing:
-            await self._store_count(include_loading=False)
+            await self._store_count(include_loading=False, fail_fast=True)  # a write may wait for this
             self.count(self._storage.topology)
 
     async def watch(self) -> None:
@@ -218,7 +218,7 @@ class ReplicaCounts:
             counts.sort()
         return counts[0]
 
-    async def _store_count(self, *, include_loading: bool) -> None:
+    async def _store_count(self, *, include_loading: bool, fail_fast: bool = False) -> None:
         """Raise the count in Redis to that of the master with the fewest replicas, and keep the stored result.
 
         `include_loading`: whether replicas count that still load their first copy.
@@ -230,4 +230,6 @@ class ReplicaCounts:
                 replica_count -= master.loading
             counts.append(replica_count)
         smallest_count = max(0, min(counts))
-        self._stored_count = await self._storage.run(script("store_replica_count"), (self._key,), (smallest_count,))
+        self._stored_count = await self._storage.run(
+            script("store_replica_count"), (self._key,), (smallest_count,), fail_fast=fail_fast
+        )

@@ -58,6 +58,7 @@ class Candidate:
         if duties:
             engine.janitor.trimmed_s = election.trimmed_s
             engine.janitor.on_error = election.note_error
+            engine.expiry.on_error = election.note_error
         for duty in duties:
             self._tasks.start(duty())
 

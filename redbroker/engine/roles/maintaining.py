@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.lifetime import Task
 
-QUEUES_CHECK_S = 15.0
+GROUPS_CHECK_S = 30.0
 SHORT_MEMORY_CHECK_S = 1.0
 LIMITED_MEMORY_CHECK_S = 5.0
 UNLIMITED_MEMORY_CHECK_S = 15.0
@@ -59,7 +59,7 @@ class Maintaining:
             self.janitor.trim_by_size_regularly,
             self.janitor.compact_regularly if self._engine.reads else self._watch_memory,
             self._engine.expiry.run,
-            self._watch_queues,
+            self._watch_groups,
         ]
 
     @cached_property
@@ -82,13 +82,14 @@ class Maintaining:
             return SHORT_MEMORY_CHECK_S
         return LIMITED_MEMORY_CHECK_S if pressure.shares else UNLIMITED_MEMORY_CHECK_S
 
-    async def _watch_queues(self) -> None:
-        """Remove the dead members of queues. Members watch each other, but the last one leaves no watcher."""
-        await repeat("The check of queues", self._check_queues, QUEUES_CHECK_S)
+    async def _watch_groups(self) -> None:
+        """Remove the dead members of all groups. Members watch each other, but the last one leaves no watcher."""
+        await repeat("The check of all groups", self._check_groups, GROUPS_CHECK_S)
 
-    async def _check_queues(self) -> None:
+    async def _check_groups(self) -> None:
         engine = self._engine
         if engine.workers.live():  # they coordinate all groups
             return
-        if any(map(engine.topics.configs.find_queue_retention, engine.topics.all())):
-            await engine.reading.group_maintenance.check_share_groups()
+        key = MetaKeys(engine.settings.key_prefix).groups
+        if await engine.storage.call(key, "HLEN", key):  # otherwise a sender need not build groups
+            await engine.reading.group_maintenance.check_unwatched(self.janitor.on_error)

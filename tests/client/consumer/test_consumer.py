@@ -403,6 +403,7 @@ async def test_no_tasks_remain_after_a_failed_start_or_a_cancelled_close(
     connection: Connection, valkey: Server
 ) -> None:
     await orders(connection)
+    connection.engine.start_reading()  # the tasks of this role stay with the connection
     before = asyncio.all_tasks()
     consumer = Consumer(storage=valkey.unix_url)
     consumer.subscribe(pattern="ord.*")

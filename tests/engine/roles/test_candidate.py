@@ -16,9 +16,10 @@ import pytest
 from redbroker import Connection, Consumer, Producer
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
-from redbroker.engine.metadata.configs import KEEP
+from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.jobs.redis_store import RedisStore
+from redbroker.machines.consumer_group import ConsumerHeartbeat
 from redbroker.machines.share_group import ShareHeartbeat
 from redbroker.settings.config import Settings
 from tests.support.waiting import until
@@ -148,7 +149,25 @@ async def test_the_elected_one_makes_way_if_only_it_cannot_reach_a_master(fleet:
     await asyncio.sleep(6)
     second = await fleet.start()
     first.cannot_run = lambda name: name == "retain"
-    assert await fleet.find_callers("retain", 60) == [second]
+    assert not await fleet.find_callers("retain", 280), "it may be away for all, so the duty does not go round"
+    assert await fleet.find_callers("retain", 80) == [second]
+
+
+@pytest.mark.virtual_time
+async def test_all_maintain_if_the_lease_is_out_of_reach_for_longer_than_a_failover(fleet: Fleet) -> None:
+    dead = await fleet.start()
+    await dead.write("limited", LIMITED)
+    await asyncio.sleep(6)
+    others = [await fleet.start() for _ in range(2)]
+    dead.cut_off()
+    for process in others:
+        process.cannot_run = lambda name: name != "retain"
+    assert not await fleet.find_callers("retain", 280)
+    assert await fleet.find_callers("retain", 60) == others
+    for process in others:
+        process.cannot_run = lambda name: False
+    await asyncio.sleep(16)
+    assert len(await fleet.find_callers("retain", 30)) == 1
 
 
 @pytest.mark.virtual_time
@@ -215,13 +234,29 @@ async def test_the_last_worker_of_a_queue_is_removed_although_only_a_sender_is_l
     member = await fleet.start(reads=True)
     await member.engine.topics.ensure("mails", 1)
     store = RedisStore(member.engine, "mails")
-    await store.set_configs({KEEP: "1000"})
     await store.heartbeat(ShareHeartbeat("worker", 0, topics=("mails",)))
     await member.stop()
     await asyncio.sleep(40)
     assert fleet.server.command("HLEN", "rb:{g:mails}:sessions") == 1
-    await asyncio.sleep(90)
+    await asyncio.sleep(120)
     assert fleet.server.command("HLEN", "rb:{g:mails}:sessions") == 0
+
+
+@pytest.mark.virtual_time
+async def test_the_last_member_of_another_service_is_removed_and_its_offsets_stay(fleet: Fleet) -> None:
+    await fleet.start(reads=True, offsets_retention_minutes=1, offsets_retention_check_ms=1_000)
+    member = await fleet.start()
+    await member.write("orders", {})
+    await member.engine.offsets.commit("billing", [Commit("orders", 0, 3)])
+    joining = ConsumerHeartbeat("pod", 0, rebalance_timeout_ms=60_000, topics=("orders",))
+    await member.engine.groups.consumer_heartbeat("billing", joining)
+    await member.stop()
+    await asyncio.sleep(85)
+    assert fleet.server.command("HLEN", "rb:{g:billing}:sessions") == 1, "Redis may have been away for one session"
+    await asyncio.sleep(75)
+    assert fleet.server.command("HLEN", "rb:{g:billing}:sessions") == 0
+    await asyncio.sleep(90)
+    assert fleet.server.command("HLEN", "rb:{g:billing}:offsets") == 1
 
 
 @pytest.mark.virtual_time

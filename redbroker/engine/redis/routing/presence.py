@@ -18,6 +18,7 @@ import hiredis
 
 from redbroker.base.background import TaskSet, await_shielded
 from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import keep_running
 from redbroker.base.timeouts import timeout
 from redbroker.engine.groups.presence import Probe, create_holder
 from redbroker.engine.redis.connection import Connection, Owner, open_connection
@@ -99,16 +100,19 @@ class RedisPresenceLink:
         """Keep a member subscribed until cancelled, and then delete its entry."""
         channel = self._presence.get_channel(group, member_id)
         self._member_counts[group] += 1
+
+        async def subscribe_until_lost() -> None:
+            subscription = await self._subscribe(channel)
+            self._subscriptions[channel] = subscription
+            on_change(True)
+            await subscription.connection.closed.wait()
+            del self._subscriptions[channel]
+            on_change(False)
+            if not subscription.was_seen:
+                await asyncio.sleep(RETRY_S)  # the server may close each connection at once
+
         try:
-            while True:
-                subscription = await self._subscribe(channel)
-                self._subscriptions[channel] = subscription
-                on_change(True)
-                await subscription.connection.closed.wait()
-                del self._subscriptions[channel]
-                on_change(False)
-                if not subscription.was_seen:
-                    await asyncio.sleep(RETRY_S)  # the server may close each connection at once
+            await keep_running("The subscription of a member", subscribe_until_lost)
         finally:
             self._member_counts -= Counter([group])  # also drops a group without members
             self._presence.forget(group, member_id)
