@@ -198,7 +198,7 @@ def keys_are_declared() -> Iterator[None]:
 
 @pytest.fixture(autouse=True)
 def no_fault_in_periodic_work(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Fail after an unexpected error in periodic work, which only logs it. A test that causes one takes `caplog`."""
+    """Fail after an unexpected error in periodic work, which only logs it. The mark `periodic_fault` allows it."""
     faults = []
 
     def note_fault(record: logging.LogRecord) -> bool:
@@ -209,8 +209,8 @@ def no_fault_in_periodic_work(request: pytest.FixtureRequest) -> Iterator[None]:
     periodic.log.addFilter(note_fault)
     yield
     periodic.log.removeFilter(note_fault)
-    if faults and "caplog" not in request.fixturenames:
-        pytest.fail(f"{faults[0]}\nIf the test causes this error, check it with `caplog`.", pytrace=False)
+    if faults and not request.node.get_closest_marker("periodic_fault"):
+        pytest.fail(f"{faults[0]}\nIf the test causes this error, mark it with `periodic_fault`.", pytrace=False)
 
 
 @pytest.fixture(autouse=True)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import logging
 import random
 
 import pytest
 
+from redbroker.base import periodic
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.periodic import EARLY_S, TICK_S, repeat, repeat_after, shorten_to_tick, sleep_to_tick
+from tests import conftest
 
 pytestmark = pytest.mark.virtual_time
 
@@ -60,6 +63,7 @@ async def test_an_outage_neither_delays_the_rounds_nor_warns(caplog: pytest.LogC
     assert not [record for record in caplog.records if record.levelno > logging.DEBUG]
 
 
+@pytest.mark.periodic_fault
 async def test_a_fault_is_logged_once_a_minute_and_the_rounds_go_on(caplog: pytest.LogCaptureFixture) -> None:
     rounds = Rounds(ZeroDivisionError())
     await run_for(100, repeat("The work", rounds, 10))
@@ -68,6 +72,7 @@ async def test_a_fault_is_logged_once_a_minute_and_the_rounds_go_on(caplog: pyte
     assert "ZeroDivisionError" in caplog.text
 
 
+@pytest.mark.periodic_fault
 async def test_a_wait_that_always_fails_leaves_time_for_other_tasks(caplog: pytest.LogCaptureFixture) -> None:
     waits = Rounds(KafkaError(ErrorCode.REQUEST_TIMED_OUT, "Redis is away."))
     await run_for(4.5, repeat_after("The work", lambda: None, waits))
@@ -100,3 +105,15 @@ async def test_a_timer_that_runs_early_does_not_wake_twice_for_one_tick() -> Non
 
 async def test_a_delay_below_a_tick_stays_as_it_is() -> None:
     assert shorten_to_tick(0.02) == 0.02
+
+
+def test_a_fault_fails_a_test_that_only_takes_caplog(
+    request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(periodic.log, "filters", [])  # hides the fault from the check of this test itself
+    check = inspect.unwrap(conftest.no_fault_in_periodic_work)(request)
+    next(check)
+    periodic.log.error("The work has failed.", exc_info=ZeroDivisionError())
+    with pytest.raises(pytest.fail.Exception, match="ZeroDivisionError"):
+        next(check)
+    monkeypatch.undo()  # so that this check can remove its filter

@@ -26,7 +26,7 @@ from tests.support.servers import Server
 from tests.support.tiered import tiered_engine
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.periodic_fault]
 
 FailOnce = Callable[[object, str], list[tuple[Any, ...]]]
 

@@ -242,6 +242,7 @@ async def test_a_slow_look_at_a_server_does_not_repeat_the_order_to_it(monkeypat
             assert len(orders) <= 2
 
 
+@pytest.mark.periodic_fault
 async def test_a_shard_is_led_after_an_unexpected_error(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
