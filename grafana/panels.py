@@ -77,7 +77,10 @@ def consumed_bytes(where: str = "") -> str:
     size = f"redbroker_partition_appended_bytes_total{{{where}}}"
     count = f"redbroker_partition_appended_records_total{{{where}}}"
     average = f"max by (topic, partition) ({size} / clamp_min({count}, 1))"
-    return f"({consumed_records(where)} * on (topic, partition) group_left () {average})"
+    # Beyond the limits of the metrics, a group has one series for a whole topic, with the partition -1.
+    topic_average = f"sum by (topic) ({size}) / clamp_min(sum by (topic) ({count}), 1)"
+    averages = f'({average} or label_replace({topic_average}, "partition", "-1", "topic", ".*"))'
+    return f"({consumed_records(where)} * on (topic, partition) group_left () {averages})"
 
 
 def new_events(counter: str) -> str:

@@ -92,6 +92,18 @@ def test_out_is_what_groups_commit_and_queues_finish(tmp_path: Path) -> None:
     )
 
 
+def test_bytes_out_include_groups_that_are_summed_up(tmp_path: Path) -> None:
+    series = {
+        'redbroker_group_committed_offset{group="detailed", topic="t", partition="0"}': "0+5x20",
+        'redbroker_group_committed_offset{group="summed", topic="t", partition="-1"}': "0+50x20",
+    }
+    for partition, nbytes in enumerate((100_000, 300_000)):
+        at = f'topic="t", partition="{partition}"'
+        series[f"redbroker_partition_appended_records_total{{{at}}}"] = "1000x20"
+        series[f"redbroker_partition_appended_bytes_total{{{at}}}"] = f"{nbytes}x20"
+    check(tmp_path, series, [(query_of("topics", "Bytes out, estimated"), 40, 1 * 100 + 10 * 200)])
+
+
 WORKER = {
     'up{job="redbroker", instance="a"}': "1x40",
     'redbroker_worker_ready{instance="a"}': "1x40",

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
+from redbroker.broker.metrics.group_series import UNKNOWN
 from redbroker.engine.groups.offsets import NO_COMMIT
 from redbroker.metrics import Text, format_labels
 
@@ -44,15 +45,13 @@ def write_partitions(text: Text, exported: ExportedPartitions, node_id: int, *, 
     `kafka_names` adds the metrics of Kafka's exporters.
     """
     states_by_labels = {}
-    current_offsets = []  # dashboards for Kafka use them as counters
     for (topic, partition), state in zip(exported.partitions, exported.states, strict=True):
         if state is not None:
             labels = format_labels(topic=topic.name, partition=partition)
             states_by_labels[labels] = state
-            is_new = (topic, partition) in exported.were_unused
-            current_offsets.append((labels, 0 if is_new else state.log_end_offset))
-    end_offsets = [(labels, state.log_end_offset) for labels, state in states_by_labels.items()]
-    end_offsets += [(format_labels(topic=topic.name, partition=partition), 0) for topic, partition in exported.unused]
+    current_offsets = [(labels, state.log_end_offset) for labels, state in states_by_labels.items()]
+    unused_offsets = [(format_labels(topic=topic.name, partition=partition), 0) for topic, partition in exported.unused]
+    end_offsets = current_offsets + unused_offsets
     start_offsets = [(labels, state.log_start_offset) for labels, state in states_by_labels.items()]
     sizes = [(labels, state.nbytes) for labels, state in states_by_labels.items()]
     epochs = [(labels, state.epoch) for labels, state in states_by_labels.items()]
@@ -121,7 +120,7 @@ def write_backlogs(text: Text, backlogs: Sequence[tuple[str, Backlog]]) -> None:
     text.counter(
         "redbroker_share_finished_records_total",
         "Records that a share group has finished, or skipped.",
-        [(labels, backlog.finished) for labels, backlog in backlogs],
+        [(labels, backlog.finished) for labels, backlog in backlogs if backlog.finished != UNKNOWN],
     )
 
 

@@ -14,8 +14,9 @@ from redbroker.admin.reports.queue_limits import load_limits
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.broker.metrics.cluster import write_groups, write_partitions, write_traffic, write_transactions
-from redbroker.broker.metrics.group_series import drop_unused_retries, sum_up_topics
+from redbroker.broker.metrics.group_series import GroupTurns, drop_unused_retries, sum_up_topics
 from redbroker.broker.metrics.tier import write_tiered_partitions
+from redbroker.engine.groups.lag import GroupLag
 from redbroker.engine.log.log import gather_results
 from redbroker.engine.log.survey import LogSurvey
 from redbroker.engine.tier.status import load_tier_status
@@ -27,7 +28,6 @@ if TYPE_CHECKING:
     from redbroker.broker.metrics.partition_series import ExportedPartitions, PartitionSeries
     from redbroker.broker.request_context import Broker
     from redbroker.engine import Engine
-    from redbroker.engine.groups.lag import GroupLag
     from redbroker.engine.health.memory import RecentMemory
     from redbroker.engine.metadata.topic import Topic
 
@@ -40,7 +40,11 @@ NUMBERS = re.compile(r"[0-9a-f-]{8,}|\d+")
 
 
 async def render_cluster_state(
-    broker: Broker, led_partitions: Sequence[tuple[Topic, int]], memory: RecentMemory, series: PartitionSeries
+    broker: Broker,
+    led_partitions: Sequence[tuple[Topic, int]],
+    memory: RecentMemory,
+    series: PartitionSeries,
+    turns: GroupTurns,
 ) -> bytes:
     """Read the partitions, groups and transactions that this worker exports from Redis, and return their metrics.
 
@@ -58,10 +62,10 @@ async def render_cluster_state(
     survey = LogSurvey(engine.log, engine.status)
     await survey.skip_unwritten_retries(engine.topics.all(), all_group_names, process_count=len(workers.live()))
     # Groups come first: a lag is too low if its log is read before its commit.
-    groups, summed_up_count = await _load_groups(broker, group_names, survey)
+    groups, summed_up_count = await _load_groups(broker, group_names, survey, turns)
     exported = await series.advance(survey, led_partitions, settings.metrics_partitions_max)
     left_out_counts = {
-        "offsets": summed_up_count,
+        "offsets": summed_up_count + turns.count_offsets(),
         "partitions": max(0, len(led_partitions) - settings.metrics_partitions_max),
         "groups": max(0, len(group_names) - settings.metrics_groups_max),
         "transactional ids": max(0, len(transactional_ids) - settings.metrics_groups_max),
@@ -70,7 +74,8 @@ async def render_cluster_state(
     text = Text()
     await _append_partitions(text, broker, exported, memory)
     await asyncio.sleep(0)  # let requests run between the two large parts
-    await _append_groups(text, broker, groups)
+    write_groups(text, groups | turns.sums, kafka_names=settings.metrics_kafka_names)
+    await _append_jobs(text, broker, groups)
     exported_ids = select_diverse_names(transactional_ids, settings.metrics_groups_max)
     write_transactions(text, await _measure_open_transactions(engine, exported_ids))
     text.gauge(
@@ -90,8 +95,6 @@ def select_diverse_names(names: list[str], count_max: int) -> list[str]:
     name of each stem is chosen first, then the second of each, and so on. So a program that uses a new name for each
     run cannot leave the others without metrics.
     """
-    if len(names) <= count_max:
-        return names
     counts_by_stem = Counter[str]()
     ranks = {}  # 1 for the first name with its stem, 2 for the second, …
     for name in names:
@@ -101,28 +104,37 @@ def select_diverse_names(names: list[str], count_max: int) -> list[str]:
     return sorted(names, key=lambda name: ranks[name])[:count_max]
 
 
-async def _load_groups(broker: Broker, names: list[str], survey: LogSurvey) -> tuple[dict[str, GroupLag], int]:
-    """Return what is exported of each group that can be read, and how many offsets have no series of their own.
+async def _load_groups(
+    broker: Broker, names: list[str], survey: LogSurvey, turns: GroupTurns
+) -> tuple[dict[str, GroupLag], int]:
+    """Return what is exported of up to `metrics_groups_max` groups, and how many of their offsets are summed up.
 
-    A group beyond `metrics_partitions_max` or `metrics_groups_max` has one lag for each topic.
+    A group beyond `metrics_partitions_max` has one lag for each topic. Up to as many other groups are read for `turns`.
     """
-    engine = broker.engine
-    detailed_names = set(select_diverse_names(names, broker.settings.metrics_groups_max))
+    groups_max = broker.settings.metrics_groups_max
+    ranked_names = select_diverse_names(names, len(names))
+    read_names = ranked_names[:groups_max] + turns.begin_turn(ranked_names[groups_max:], groups_max)
+    # In a second call, new commits would meet the old log ends of the survey.
+    results = await broker.engine.lags.read(read_names, survey=survey)
     offsets_left = broker.settings.metrics_partitions_max
     summed_up_count = 0
     groups = {}
-    for chunk in split_into_chunks(names, READS_AT_ONCE):
-        for name, result in zip(chunk, await engine.lags.read(chunk, survey=survey), strict=True):
-            if isinstance(result, KafkaError):
-                continue
+    for index, (name, result) in enumerate(zip(read_names, results, strict=True)):
+        if index % READS_AT_ONCE == 0:
+            await asyncio.sleep(0)  # let requests run
+        if isinstance(result, KafkaError):
+            group_lag = GroupLag(group=None, partitions={})  # it has no series, but it has had its turn
+        else:
             group_lag = drop_unused_retries(result, survey.retry_topics)
-            offset_count = len(group_lag.partitions)
-            if name in detailed_names and offset_count <= offsets_left:
-                offsets_left -= offset_count
-            else:
-                summed_up_count += offset_count
-                group_lag = sum_up_topics(group_lag)
+        offset_count = len(group_lag.partitions)
+        if index >= groups_max:
+            turns.store(name, group_lag)
+        elif offset_count <= offsets_left:
+            offsets_left -= offset_count
             groups[name] = group_lag
+        else:
+            summed_up_count += offset_count
+            groups[name] = sum_up_topics(group_lag)
     return groups, summed_up_count
 
 
@@ -149,9 +161,8 @@ async def _append_partitions(text: Text, broker: Broker, exported: ExportedParti
     write_tiered_partitions(text, tiered_partitions, tier_states, settings, kafka_names=settings.metrics_kafka_names)
 
 
-async def _append_groups(text: Text, broker: Broker, groups: Mapping[str, GroupLag]) -> None:
-    """Append the lags and states of these groups. Read and append their running jobs and limits."""
-    write_groups(text, groups, kafka_names=broker.settings.metrics_kafka_names)
+async def _append_jobs(text: Text, broker: Broker, groups: Mapping[str, GroupLag]) -> None:
+    """Read and append the running jobs and the limits of these groups."""
     job_ages = await _measure_oldest_jobs(broker.engine, groups)
     text.gauge(
         "redbroker_queue_running_seconds", "How long the oldest job runs that a process of the SDK has.", job_ages

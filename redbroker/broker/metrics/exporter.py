@@ -5,12 +5,14 @@ totals. Redis masters are spread over the workers in the same way. So `sum()` ov
 moves, a series can appear twice or be missing for `metrics_age_ms`.
 
 The state is read from Redis by scrapes only, and cached for `metrics_age_ms`. If Redis does not respond within
-`metrics_timeout_ms`, or is unreachable, the scrape returns the last known state and `redbroker_redis_up 0`.
+`metrics_timeout_ms`, or is unreachable, the scrape returns the last known state and `redbroker_redis_up 0`. If Redis
+responds and the read only takes longer, it returns the last known state and `redbroker_redis_up 1`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import platform
 import time
@@ -20,6 +22,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.errors import KafkaError
 from redbroker.broker.metrics.cluster import write_janitor
 from redbroker.broker.metrics.cluster_state import render_cluster_state
+from redbroker.broker.metrics.group_series import GroupTurns
 from redbroker.broker.metrics.partition_series import PartitionSeries
 from redbroker.broker.metrics.quorum import CopyCounts, write_kafka_health, write_quorum
 from redbroker.broker.metrics.redis import parse_replica_offsets, write_masters
@@ -51,12 +54,14 @@ class Exporter:
         self._broker = broker
         self._memory = RecentMemory(broker.engine.storage, broker.settings.key_prefix)
         self._series = PartitionSeries()
+        self._turns = GroupTurns()
         self._quorum_text = b""
         self._masters_text = b""
         self._state_text = b""
         self._restarts: dict[str, tuple[str, int]] = {}  # by master: its last `run_id`, and how often that has changed
         self._cached_s = float("-inf")
         self._is_redis_up = False
+        self._checked_s = float("-inf")  # when the masters last showed whether they are up
         self._read_task: asyncio.Task[None] | None = None
 
     async def render(self) -> bytes:
@@ -66,11 +71,7 @@ class Exporter:
         """
         settings = self._broker.settings
         if time.monotonic() - self._cached_s >= settings.metrics_age_ms / 1000:
-            if self._read_task is None:
-                self._read_task = asyncio.create_task(self._refresh_from_redis())
-            finished_tasks, _ = await asyncio.wait({self._read_task}, timeout=settings.metrics_timeout_ms / 1000)
-            if not finished_tasks:
-                self._is_redis_up = False
+            await self._wait_for_read(settings.metrics_timeout_ms / 1000)
         own_text = self._broker.metrics.render() + self._render_own_metrics()
         return own_text + self._quorum_text + self._masters_text + self._state_text
 
@@ -78,6 +79,24 @@ class Exporter:
         """Cancel a read from Redis."""
         if self._read_task is not None:
             self._read_task.cancel()
+
+    async def _wait_for_read(self, timeout_s: float) -> None:
+        """Begin or join the read from Redis. If it is late, mark Redis as down unless it has responded meanwhile."""
+        began_s = time.monotonic()
+        read_task = self._read_task
+        if read_task is None:
+            read_task = asyncio.create_task(self._refresh_from_redis())
+            self._read_task = read_task
+        elif self._is_redis_up:  # a master can have begun to hang since the read has asked it
+            with contextlib.suppress(KafkaError):
+                self._note_masters(await self._broker.engine.status.load_masters(timeout_s))
+        await asyncio.wait({read_task}, timeout=max(0.0, began_s + timeout_s - time.monotonic()))
+        if not read_task.done() and self._checked_s < began_s:
+            self._is_redis_up = False
+
+    def _note_masters(self, masters: Mapping[str, MasterStatus | None]) -> None:
+        self._is_redis_up = all(masters.values())
+        self._checked_s = time.monotonic()
 
     def _render_own_metrics(self) -> bytes:
         """Return the metrics that this worker has in its memory, so that they need no call to Redis."""
@@ -143,12 +162,14 @@ class Exporter:
                 write_quorum(text, report, kafka_names=settings.metrics_kafka_names)
                 self._quorum_text = text.encode()
             masters, rejections = await asyncio.gather(engine.status.load_masters(), engine.storage.rejections())
-            self._is_redis_up = all(masters.values())
+            self._note_masters(masters)
             self._count_restarts(masters)
             led_partitions = await engine.workers.find_led_partitions(engine.topics.all().values())
             self._masters_text = await render_masters(self._broker, masters, report, led_partitions, rejections)
             if any(masters.values()):  # otherwise the last known state stays
-                self._state_text = await render_cluster_state(self._broker, led_partitions, self._memory, self._series)
+                self._state_text = await render_cluster_state(
+                    self._broker, led_partitions, self._memory, self._series, self._turns
+                )
                 self._cached_s = time.monotonic()
         except KafkaError as error:
             self._is_redis_up = False

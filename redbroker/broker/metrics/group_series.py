@@ -12,6 +12,35 @@ from redbroker.engine.groups.offsets import NO_COMMIT
 
 ALL_PARTITIONS = -1
 """The label `partition` of a series that stands for all partitions of a topic."""
+UNKNOWN = -1
+"""`Backlog.finished` of a sum that lacks a partition."""
+
+
+class GroupTurns:
+    """Lets the groups beyond `metrics_groups_max` take turns to be read, and keeps their last sums."""
+
+    def __init__(self) -> None:
+        self.sums: dict[str, GroupLag] = {}
+        """By group, the oldest first. They have no state and no members."""
+        self._offset_counts: dict[str, int] = {}
+
+    def begin_turn(self, names: Sequence[str], count_max: int) -> list[str]:
+        """Forget all groups but `names`. Return those to read now: first new ones, then those with the oldest sums."""
+        for name in self.sums.keys() - set(names):
+            del self.sums[name]
+            del self._offset_counts[name]
+        new_names = [name for name in names if name not in self.sums]
+        return [*new_names, *self.sums][:count_max]
+
+    def store(self, name: str, group_lag: GroupLag) -> None:
+        """Replace the sums of a group, and make it the last to be read again."""
+        self.sums.pop(name, None)
+        self.sums[name] = sum_up_topics(group_lag)._replace(group=None)
+        self._offset_counts[name] = len(group_lag.partitions)
+
+    def count_offsets(self) -> int:
+        """Return how many offsets the sums stand for."""
+        return sum(self._offset_counts.values())
 
 
 def drop_unused_retries(group_lag: GroupLag, retry_topics: Container[str]) -> GroupLag:
@@ -37,7 +66,8 @@ def sum_up_topics(group_lag: GroupLag) -> GroupLag:
     for topic, lags in lags_by_topic.items():
         total = _sum_up_lags(lags)
         if topic in incomplete_topics:  # the return of the missing partitions would look like progress
-            total = total._replace(committed=NO_COMMIT)
+            backlog = total.backlog._replace(finished=UNKNOWN) if total.backlog else None
+            total = total._replace(committed=NO_COMMIT, backlog=backlog)
         sums[TopicPartition(topic, ALL_PARTITIONS)] = total
     return group_lag._replace(partitions=sums)
 

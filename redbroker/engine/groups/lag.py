@@ -16,6 +16,7 @@ finished, and of delayed records that are due. If it has not begun to read a par
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import time
 from collections.abc import Collection, Container, Mapping, Sequence
@@ -47,6 +48,8 @@ if TYPE_CHECKING:
 RETRY_TOPICS_MAX = 20
 """A group has one for reruns, and one after each attempt but the last."""
 RENAMES_WAIT_S = 2.0
+LAGS_AT_ONCE = 5_000
+"""Other tasks can run after so many lags are computed."""
 
 
 class Backlog(NamedTuple):
@@ -201,7 +204,8 @@ class Lags:
         """Return the lag of each group, in the order of `names`.
 
         With `partitions_max`, only the first so many partitions of all groups together get a lag. Pass a `survey` if
-        other parts of your report need the same logs.
+        other parts of your report need the same logs later. It must not have read them yet: a lag is too low if its
+        log is read before its commit.
         """
         results: list[GroupLag | KafkaError] = []
         readings: list[Reading] = []
@@ -219,7 +223,9 @@ class Lags:
         lags = await self._load_offset_lags(readings, survey or LogSurvey(self._logs, self._status))
         counts = await self._count_visible_records(readings, lags)
         now_ms = time.time() * 1000
-        for reading, lag in zip(readings, lags, strict=True):
+        for count, (reading, lag) in enumerate(zip(readings, lags, strict=True), start=1):
+            if count % LAGS_AT_ONCE == 0:
+                await asyncio.sleep(0)
             if isinstance(lag, Lag):
                 from_first = counts.get((reading.topic, reading.partition, lag.first_offset, lag.high_watermark))
                 from_next = counts.get((reading.topic, reading.partition, lag.next_offset, lag.high_watermark))
@@ -269,6 +275,8 @@ class Lags:
         for reading in readings:
             state = states[reading.share] if reading.share else None
             lags.append(self._compute_lag(reading, bounds[reading.topic, reading.partition], state))
+            if len(lags) % LAGS_AT_ONCE == 0:
+                await asyncio.sleep(0)
         return lags
 
     async def _count_visible_records(

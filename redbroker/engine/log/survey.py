@@ -49,6 +49,8 @@ class LogSurvey:
         self._statuses: dict[tuple[Topic, int], PartitionStatus | KafkaError | None] = {}
         self.retry_topics: set[str] = set()
         """The names of the retry topics, after `skip_unwritten_retries`."""
+        self.has_extents = False
+        """Whether `load_extents` has shown logs to the loss watch."""
 
     async def skip_unwritten_retries(
         self, topics: Mapping[str, Topic], groups: Iterable[str], process_count: int = 1
@@ -95,6 +97,7 @@ class LogSurvey:
                 else:
                     extents[partition] = Extent(bounds.log_start_offset, bounds.high_watermark, bounds.leader_epoch)
             await asyncio.sleep(0)  # let requests run, also if nothing had to be read
+        self.has_extents = True
         return extents
 
     async def _read_missing(self, partitions: Iterable[tuple[Topic, int]]) -> None:

@@ -90,9 +90,9 @@ async def examine(
                 facts["bucket"] = bucket_url
             findings += tier_findings
             survey = await _begin_survey(engine)
-            findings = await _check_losses(facts, engine, survey) + findings
-            if finds_incidents:
+            if finds_incidents:  # first, because its lags need a survey that has read no log
                 facts["attention"] = await load_incidents(engine, survey)
+            findings = await _check_losses(facts, engine, survey) + findings
     except KafkaError as failure:
         facts["masters"], findings = await _check_servers_only(settings)
         sentence, _, fix = failure.message.partition("; fix: ")

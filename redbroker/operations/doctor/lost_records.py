@@ -30,11 +30,13 @@ async def find_losses(engine: Engine, survey: LogSurvey | None = None) -> list[L
     """Return the reported losses, the newest first, after looking for more in the commits of all groups.
 
     Reading the lag shows the engine each commit and its log. That finds a loss which no running process has seen.
+    If the lags were already read with `survey`, they are not read again.
     """
-    with contextlib.suppress(KafkaError, TimeoutError):  # a master that fails has a finding of its own
-        async with timeout(CHECK_S):
-            groups = await engine.groups.list()
-            await engine.lags.read([group.name for group in groups], partitions_max=PARTITIONS_MAX, survey=survey)
+    if survey is None or not survey.has_extents:
+        with contextlib.suppress(KafkaError, TimeoutError):  # a master that fails has a finding of its own
+            async with timeout(CHECK_S):
+                groups = await engine.groups.list()
+                await engine.lags.read([group.name for group in groups], partitions_max=PARTITIONS_MAX, survey=survey)
     await engine.log.loss_watch.finish(CHECK_S)
     return await engine.log.losses.read()
 

@@ -371,7 +371,7 @@ def test_a_new_name_for_each_run_leaves_others_their_metrics() -> None:
     runs = [f"jobs-run-{number:05}" for number in range(1_500)] + [f"jobs-{uuid.uuid4()}" for _ in range(1_500)]
     shown = select_diverse_names([*runs, "shop-billing", "shop-mails"], 100)
     assert len(shown) == 100 and {"shop-billing", "shop-mails", "jobs-run-00000"} <= {*shown}
-    assert select_diverse_names(runs, 3_000) == runs
+    assert sorted(select_diverse_names(runs, 3_000)) == sorted(runs)
 
 
 async def test_memory_is_measured_in_turns(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
