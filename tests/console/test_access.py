@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import httpx
 import pytest
@@ -21,6 +22,7 @@ from redbroker.console.app import PAGE_MODULES
 from redbroker.console.entrance import is_foreign_sender
 from redbroker.console.files import build_static_url
 from redbroker.engine.groups.offsets import Commit
+from redbroker.engine.janitor.election import Election
 from redbroker.security.acls import Operation, ResourceType
 from tests.console.users import audit_lines
 from tests.support.console import QUICK, Site, allow, as_alice, running_console
@@ -260,7 +262,9 @@ def test_the_change_of_a_topic_names_no_application_of_others(valkey: Server, mo
         assert "payroll" not in shown.text + refused.text
 
 
-def test_no_link_changes_anything(valkey: Server) -> None:
+def test_no_link_changes_anything(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Election, "step", AsyncMock())  # it writes its lease, whatever pages are opened
+
     def changes() -> str:
         info = str(valkey.command("INFO", "persistence"))
         return info.partition("rdb_changes_since_last_save:")[2].split()[0]

@@ -72,7 +72,7 @@ async def test_a_producer_requests_only_its_own_topics(valkey: Server, monkeypat
         requested = record_requested_topics(monkeypatch)
         async with Producer(valkey.url, preload_topics=False) as producer:
             await producer.send("orders", b"first")
-            await asyncio.sleep(LIST_INTERVAL_S + 10)
+            await asyncio.sleep(LIST_INTERVAL_S + 10.1)  # not at a tick: after a poll, the worker pauses briefly
             await other.engine.topics.grow("orders", 2)
             await producer.send("orders", b"to a new partition", partition=1)
             await other.engine.topics.delete("orders")

@@ -33,10 +33,9 @@ PAUSES = {
     "base.periodic.wait",
     "engine.audit.changes.wait",
     "engine.janitor.intervals.wait",
-    "engine.metadata.follower.run",
-    "engine.metadata.workers.run",
+    "engine.metadata.workers._wait_for_poll",
     "engine.redis.embedded._until_closed",
-    "engine.tier.copying.run",
+    "engine.tier.copying._copy_and_wait",
 }
 """Functions whose timeouts only end a pause."""
 

@@ -162,7 +162,7 @@ def test_a_killed_process_counts_as_stopped_when_its_session_has_ended(site: Sit
 
 
 @pytest.mark.slow
-async def test_the_backlog_of_a_stopped_service_includes_jobs_that_wait_for_a_retry(site: Site) -> None:
+async def test_the_backlog_of_a_stopped_service_includes_jobs_that_wait_for_a_retry(site: Site, valkey: Server) -> None:
     app = RedBroker(site.storage, service_name="mailer")
     attempts = []
 
@@ -174,6 +174,7 @@ async def test_the_backlog_of_a_stopped_service_includes_jobs_that_wait_for_a_re
     async with app:
         await send_mail.send()
         await until(lambda: attempts)
+        await until(lambda: valkey.command("KEYS", "rb:{meta}:activity_*"))  # a shorter run is not on the map
     async with Connection(site.storage) as connection:
         await send_old_record(connection, "mails")
     await asyncio.to_thread(expect, site, "Service mailer has stopped")
