@@ -231,6 +231,26 @@ async def test_a_short_script_stores_nothing(valkey: Server, monkeypatch: pytest
 
 
 @pytest.mark.usefixtures("quick_reports")
+async def test_the_last_report_has_the_runners_that_began_after_the_first(
+    valkey: Server, engine: Engine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service_reporter, "LOOK_S", 600)
+    app = RedBroker(valkey.url, service_name="mailer")
+
+    @app.around_process
+    async def start_slowly() -> AsyncIterator[None]:
+        await until(lambda: valkey.command("EXISTS", "rb:{meta}:activity_processes"))
+        yield
+
+    @app.queue("mails").function()
+    async def send_mail() -> None: ...
+
+    async with app:
+        pass
+    assert ("mailer", "reads", "mails") in index_links(await load_service_map(engine, ReportRequest()))
+
+
+@pytest.mark.usefixtures("quick_reports")
 async def test_a_report_that_fails_is_silent_and_is_repeated(
     valkey: Server, engine: Engine, caplog: pytest.LogCaptureFixture
 ) -> None:

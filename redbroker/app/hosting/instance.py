@@ -102,6 +102,7 @@ class Instance:
         self._stack: contextlib.AsyncExitStack | None = None
         self.supervisor = Supervisor()
         self._restartable_runners: list[RestartableRunner] = []
+        self._stopped_runners: list[Runner] = []  # for the last report to the map of services
         self._storage_outage = StorageOutage(lambda: self.connection.engine)
         self._sending_watch = StallWatch("The app", lambda: self.producer._list_due_steps(), self._storage_outage)
         self.stream_defaults: dict[str, Any] = {}  # for the consumer of the streams, unless the app has these settings
@@ -268,6 +269,7 @@ class Instance:
         """Stop all runners. The supervisor keeps their failure, so `failure` still has it afterwards."""
         await self.supervisor.stop()
         self.supervisor.failure = self.failure
+        self._stopped_runners = self.runners or self._stopped_runners
         self._restartable_runners = []
 
     def health(self) -> dict[str, Any]:
@@ -348,7 +350,7 @@ class Instance:
         await wait_for(self.producer.__aenter__)
         self.connection._service_name = self.service_name
         self._counters = ServiceCounters(self.service_name, sender, self.producer)
-        self.producer._reporter.read_counters = lambda: self._counters.read(self.runners)
+        self.producer._reporter.read_counters = lambda: self._counters.read(self.runners or self._stopped_runners)
         stack.callback(setattr, sender, "instance", None)
         if declared.unsent_jobs is not None:
             declared.unsent_jobs.start()

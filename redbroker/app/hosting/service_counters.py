@@ -25,24 +25,22 @@ OUTAGE_S = 4.0
 
 
 class ServiceCounters:
-    """The counters of one run of an app. It keeps `runners` after they have stopped, for the last report."""
+    """The counters of one run of an app."""
 
     def __init__(self, service: str, sender: Sender, producer: Producer) -> None:
         self._service = service
         self._sender = sender
         self._producer = producer
         self._earlier_waiting_jobs = Counter(sender.waiting_job_counts)
-        self._runners: list[Runner] = []
         self._unreachable_since_s: float | None = None
 
     def read(self, runners: list[Runner]) -> Counters:
-        """Return the counters, with those of these runners, or of the last ones if there are none any more."""
-        self._runners = runners or self._runners
+        """Return the counters, with those of these runners."""
         records = Counter(self._producer._count_writes())
         for topic, count in (self._sender.waiting_job_counts - self._earlier_waiting_jobs).items():
             records[Flow(topic)] += count
         outbox = None
-        for runner in self._runners:
+        for runner in runners:
             if runner.kind == "outbox":
                 outbox = self._read_outbox(runner)
                 continue

@@ -125,6 +125,7 @@ def test_causes_come_before_a_group_that_is_only_slow() -> None:
 def site(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     monkeypatch.setattr(service_reporter, "FIRST_LOOK_S", 0.05)
     monkeypatch.setattr(service_reporter, "LOOK_S", 0.1)
+    monkeypatch.setattr(service_reporter, "LAST_REPORT_S", 10)
     with running_console(valkey.url) as site:
         yield site
 
