@@ -65,7 +65,7 @@ def write_partitions(text: Text, exported: ExportedPartitions, node_id: int, *, 
         leaders = [(labels, node_id) for labels in states_by_labels]
         text.gauge("kafka_topic_partition_leader", "Node id of the leader.", leaders)
         # Only the leader of partition 0 exports this for a topic.
-        topics = [topic for topic, partition in (*exported.partitions, *exported.unused) if partition == 0]
+        topics = [topic for topic, partition in exported.partitions if partition == 0]
         counts = [(format_labels(topic=topic.name), topic.partitions) for topic in topics]
         text.gauge("kafka_topic_partitions", "Partitions of the topic.", counts)
 

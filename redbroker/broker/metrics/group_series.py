@@ -44,11 +44,11 @@ class GroupTurns:
 
 
 def drop_unused_retries(group_lag: GroupLag, retry_topics: Container[str]) -> GroupLag:
-    """Return the lag without the partitions of retry topics that never had a record, unless the group has no others."""
+    """Return the lag without the unused partitions of `partition_series.py`, unless the group has no others."""
     partitions = {}
     for partition, lag in group_lag.partitions.items():
         is_unused = isinstance(lag, Lag) and lag.high_watermark == 0 and lag.backlog is None
-        if not (is_unused and partition.topic in retry_topics):
+        if not (is_unused and partition.topic in retry_topics and partition.partition > 0):
             partitions[partition] = lag
     return group_lag._replace(partitions=partitions) if partitions else group_lag
 

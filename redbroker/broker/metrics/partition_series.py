@@ -1,4 +1,7 @@
-"""Chooses the series of partitions. One of a retry topic has only its end offset until it gets its first record."""
+"""Chooses the series of partitions. One of a retry topic has only its end offset until it gets its first record.
+
+Partition 0 always has all series. So a query about the topic has a result: many alerts fire if there is no data.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +19,7 @@ class ExportedPartitions(NamedTuple):
 
     partitions   those with all series
     states       one for each of `partitions`; None if it could not be read
-    unused       those of retry topics that never had a record
+    unused       those of retry topics that never had a record, except partition 0
     were_unused  those that were unused in the scrape before. Their counters are exported as 0 once, because
                  `increase()` and `rate()` do not count the first value of a series
     """
@@ -38,12 +41,14 @@ class PartitionSeries:
     ) -> ExportedPartitions:
         """Read up to `count_max` partitions for the next scrape. The unused ones are the first to be left out."""
         retries = [(topic, index) for topic, index in led_partitions if topic.name in survey.retry_topics]
-        unused = []
+        unwritten = set()
         for partition, state in zip(retries, await survey.load_statuses(retries), strict=True):
             if state is not None and state.log_end_offset == 0:
-                unused.append(partition)
+                unwritten.add(partition)
+        unused = [(topic, index) for topic, index in retries if index > 0 and (topic, index) in unwritten]
         were_unused = self._unused
         self._unused = set(unused)
-        partitions = [partition for partition in led_partitions if partition not in self._unused][:count_max]
+        unwritten_last = sorted(led_partitions, key=lambda partition: partition in unwritten)
+        partitions = [partition for partition in unwritten_last if partition not in self._unused][:count_max]
         states = await survey.load_statuses(partitions)
         return ExportedPartitions(partitions, states, unused[: count_max - len(partitions)], were_unused)

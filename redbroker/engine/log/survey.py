@@ -64,7 +64,7 @@ class LogSurvey:
         read_count = sum(topic.partitions for topic in retry_topics) // process_count
         unwritten = await self._status.find_unwritten_retries(read_count)
         for topic in retry_topics:
-            for index in range(topic.partitions):
+            for index in range(1, topic.partitions):  # the metrics need the leader epoch of partition 0
                 if TopicPartition(topic.name, index) in unwritten:
                     self._statuses[topic, index] = UNWRITTEN
 

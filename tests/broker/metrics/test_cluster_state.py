@@ -48,11 +48,28 @@ async def test_only_unused_retry_topics_have_fewer_series(valkey: Server) -> Non
             await commit(engine, "billing", name, 6, 0)
         samples = await scraped(served)
         await commit(engine, "only-retries", RETRIES, 6, 0)
-        assert list_values(await scraped(served), "redbroker_group_lag_records", group="only-retries") == [0] * 6
-    assert count_series(samples, "orders0") == 120
+        assert list_values(await scraped(served), "redbroker_group_lag_records", group="only-retries") == [0]
+    assert count_series(samples, "orders0") == 180
     assert count_series(samples, "empty") == count_series(samples, "hand.made") == 92
     assert count_series(samples, "dlq.orders0") == 61
     assert not any(samples["redbroker_metrics_left_out"].values())
+
+
+@pytest.mark.parametrize("topic_count", [1, 3], ids=["read", "scanned"])
+async def test_an_unused_retry_topic_has_each_metric_of_another_empty_topic(valkey: Server, topic_count: int) -> None:
+    async with workers(valkey.url, 1) as served:
+        engine = served[0].engine
+        await create_handled_topics(engine, topic_count)
+        await engine.topics.create("empty", 6)
+        await commit(engine, "billing", "empty", 6, 0)
+        samples = await scraped(served)
+
+    def list_metrics(topic: str) -> set[str]:
+        return {metric for metric in samples if list_values(samples, metric, topic=topic)}
+
+    assert list_metrics(RETRIES) == list_metrics("empty")
+    assert list_values(samples, "redbroker_group_lag_records", topic=RETRIES) == [0]
+    assert list_values(samples, "redbroker_partition_leader_epoch", topic=RETRIES)[0] > 0
 
 
 @pytest.mark.parametrize("topic_count", [1, 3], ids=["read", "scanned"])
@@ -82,6 +99,7 @@ async def test_unused_partitions_are_left_out_first(valkey: Server) -> None:
         await create_handled_topics(served[0].engine, 2)
         samples = await scraped(served)
     assert len(samples["redbroker_partition_bytes"]) == len(samples["redbroker_partition_end_offset"]) == 24
+    assert not list_values(samples, "redbroker_partition_bytes", topic=RETRIES)
     assert list_values(samples, "redbroker_metrics_left_out", kind="partitions") == [48]
 
 

@@ -116,11 +116,11 @@ async def test_the_loss_of_the_only_retry_is_found(witness: str) -> None:
         async with Engine.open(settings) as observer:
             await create_handled_topics(observer, 3)
             if witness == "commit":  # in a cluster, it is on another master than its log
-                await observer.offsets.commit("billing", [Commit(RETRIES, 0, 1, leader_epoch=1)])
+                await observer.offsets.commit("billing", [Commit(RETRIES, 1, 1, leader_epoch=1)])
                 await asyncio.sleep(1)  # leader epochs have the time in seconds
             server.command("SAVE")
             async with Engine.open(settings) as writer:
-                await put(writer, writer.topics.all()[RETRIES], 1)
+                await put(writer, writer.topics.all()[RETRIES], 1, partition=1)
             if witness == "earlier report":
                 await observer.lags.read(["billing"])
             await asyncio.to_thread(server.restart)
