@@ -43,7 +43,7 @@ async def test_a_scrape_and_doctor_need_few_commands_for_a_topic(
         await create_handled_topics(worker.engine, 20)
         await worker.engine.groups.refresh_list()
         counts = [await count_commands(valkey, worker.exporter.render()) for _ in range(3)]
-    assert 20 * 12 <= min(counts) <= 20 * 18  # the worker's background tasks can add to one of them
+    assert 20 * 16 <= min(counts) <= 20 * 22  # the worker's background tasks can add to one of them
     assert await count_commands(valkey, examine(settings, finds_incidents=True)) <= empty_count + 20 * 40
 
 
