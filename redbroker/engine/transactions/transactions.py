@@ -86,8 +86,8 @@ STORE_S = 0.1
 """How long a complete transaction waits for its next change, before its state is stored by itself."""
 ADDED_S = 1.0
 """For how long the cache shows that a transaction has a group. After a restore, a group can lack its marker."""
-FORGOTTEN_MS = 1_000
-"""How long Redis keeps a transactional id that is not used again."""
+FORGOTTEN_MS = 3_600_000
+"""How long Redis keeps a transactional id that is not used again. Only it knows the outcome if a marker is lost."""
 CLOSE_S = 1.0
 READ_AT_ONCE = 100
 LISTED_AT_ONCE = 2_000

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from redbroker.base.errors import ErrorCode
@@ -36,6 +38,21 @@ async def test_lost_markers_are_written_once_while_the_next_transaction_is_open(
         assert await abandoned.end_offsets("g") == []
         assert await abandoned.find_oldest_open(topic, 0) is None
         assert await seen(engine) == (([b"tea"], 7) if commit else ([], 0))
+
+
+@pytest.mark.parametrize("commit", [True, False], ids=["commit", "abort"])
+async def test_a_marker_that_is_lost_after_its_producer_has_closed_keeps_its_outcome(
+    topic: Topic, producer: TransactionalProducer, engine: Engine, valkey: Server, commit: bool
+) -> None:
+    await producer.write(topic, 0, b"tea")
+    snapshot = Snapshot(valkey, "rb:{orders:0}:*")
+    await producer.end(commit=commit)
+    await engine.transactions.forget("shop")
+    assert 0 < valkey.command("TTL", "rb:{x:shop}:transaction") <= 3_600
+    await asyncio.sleep(10)
+    snapshot.restore()
+    assert await engine.abandoned_transactions.end(topic, 0, producer.producer.id)
+    assert await visible(engine, topic) == ([b"tea"] if commit else [])
 
 
 async def test_the_commit_of_a_stopped_worker_is_completed(topic: Topic, engine: Engine, valkey: Server) -> None:
