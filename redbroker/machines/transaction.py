@@ -58,6 +58,7 @@ class Transaction(NamedTuple):
     `marker` is the producer id and epoch for the commit or abort markers, once the outcome is decided.
     `partitions` are pairs of topic id (32 hex digits) and partition. `groups` have offsets in the transaction.
     `committed` are the numbers of the last committed transactions, newest first.
+    `is_forgotten`: its client will not use the id again, which is kept for a while only because of `committed`.
     `extra`: see later_fields.py.
     """
 
@@ -71,6 +72,7 @@ class Transaction(NamedTuple):
     partitions: frozenset[tuple[str, int]] = frozenset()
     groups: frozenset[str] = frozenset()
     committed: tuple[int, ...] = ()
+    is_forgotten: bool = False
     extra: Mapping[str, Any] = MappingProxyType({})
 
     @property
@@ -110,7 +112,7 @@ class Transaction(NamedTuple):
         topics: dict[str, list[int]] = {}
         for topic, partition in sorted(self.partitions):
             topics.setdefault(topic, []).append(partition)
-        return {
+        value = {
             "producer": list(self.producer),
             "timeout_ms": self.timeout_ms,
             "state": self.state,
@@ -123,6 +125,9 @@ class Transaction(NamedTuple):
             "committed": self.committed,
             **self.extra,
         }
+        if self.is_forgotten:
+            value["forgotten"] = True
+        return value
 
     @classmethod
     def from_json(cls, value: Mapping[str, Any]) -> Transaction:
@@ -146,11 +151,12 @@ class Transaction(NamedTuple):
             partitions=frozenset(partitions),
             groups=frozenset(value["groups"]),
             committed=tuple(value["committed"]),
+            is_forgotten=bool(value.get("forgotten")),
             extra=extract_unknown_fields(value, FIELDS),
         )
 
 
-FIELDS = Transaction(ProducerEpoch(id=0, epoch=0), timeout_ms=0).to_json().keys()
+FIELDS = Transaction(ProducerEpoch(id=0, epoch=0), timeout_ms=0, is_forgotten=True).to_json().keys()
 
 
 # --- events ------------------------------------------------------------------------------------------------------
@@ -351,7 +357,7 @@ def _init_producer(transaction: Transaction | None, event: InitProducer) -> Step
         return Step(transaction, FENCED)
     if transaction.state == ONGOING:
         return Step(_decide_outcome(transaction, commit=False, bumps=True, new_id=event.new_id), UNFINISHED)
-    changed = transaction._replace(state=EMPTY, started_ms=NOT_STARTED, timeout_ms=event.timeout_ms)
+    changed = transaction._replace(state=EMPTY, started_ms=NOT_STARTED, timeout_ms=event.timeout_ms, is_forgotten=False)
     if is_newer_than_stored:
         assert claimed is not None
         changed = changed._replace(producer=_replace_producer_id(claimed, event.new_id), before=claimed)

@@ -676,7 +676,7 @@ class Transactions:
         """Read the list: all transactional ids, and the transaction.timeout.ms of each.
 
         If the list has not changed, this returns the same object as before. Redis may have lost the list, so ids that
-        this process has cached are listed again if they are missing but still exist. The others leave the cache.
+        this process has cached are listed again if they are missing but still in use. The others leave the cache.
         """
         entries = await self._id_list.read()
         if entries is not self._decoded_entries:
@@ -690,14 +690,14 @@ class Transactions:
             self._decoded_entries = entries
         for name in self._cache.keys() - self._timeouts_ms.keys():
             transaction = await self.get(name)
-            if transaction is not None:
+            if transaction is not None and not transaction.is_forgotten:
                 await self._add_to_list(name, transaction.timeout_ms)
             else:
                 self._evict_expired(name)
         return self._timeouts_ms
 
     def _evict_expired(self, name: str) -> None:
-        """Drop a transactional id that Redis does not have from the cache.
+        """Drop a transactional id from the cache that is forgotten, or that Redis does not have.
 
         An open transaction stays if its id cannot have expired yet. Then Redis has lost it, and `_abort_lost` needs
         the entry. An older one is only outdated: a worker that has verified a write does not learn of the end.
@@ -722,11 +722,10 @@ class Transactions:
         async with cached.lock:
             await self._load(cached)
             transaction = cached.transaction
-            if (
-                transaction is not None
-                and not transaction.is_open
-                and await self._store(cached, transaction, FORGOTTEN_MS)
-            ):
+            if transaction is None or transaction.is_open:
+                return
+            expiration_ms = min(FORGOTTEN_MS, self._settings.transactional_id_expiration_ms)
+            if await self._store(cached, transaction._replace(is_forgotten=True), expiration_ms):
                 await self.remove_from_list(name)
 
     async def remove_from_list(self, name: str) -> None:

@@ -546,8 +546,19 @@ async def test_an_id_is_not_deleted_while_its_transaction_is_open(
         await written.end()
         await asyncio.sleep(1)
         await other.transactions.forget("shop")
-        await asyncio.sleep(2)
-        assert await engine.transactions.list_ids() == valkey.command("KEYS", COORDINATOR) == []
+        for _ in range(2):  # the first call must not list it again
+            assert await engine.transactions.list_ids() == []
+        assert 0 < valkey.command("TTL", TransactionKeys("rb", "shop").transaction) <= 3_600
+
+
+async def test_a_forgotten_id_that_is_used_again_returns_to_a_lost_list(
+    producer: TransactionalProducer, engine: Engine
+) -> None:
+    await engine.transactions.forget("shop")
+    await producer.begin()
+    await engine.transactions.remove_from_list("shop")
+    await engine.transactions.refresh_list()
+    assert await engine.transactions.list_ids() == ["shop"]
 
 
 @pytest.mark.parametrize("option", ["outlives_restore", "is_private"])
