@@ -404,9 +404,10 @@ async def test_redis_is_asked_once_for_all_partitions_of_unknown_topics(
     reload = worker.engine.topics.reload
     reloads = []
 
-    async def counted() -> None:
-        reloads.append(1)
-        await reload()
+    async def counted(*, check: bool = False) -> None:
+        if not check:  # only the periodic reload checks
+            reloads.append(1)
+        await reload(check=check)
 
     monkeypatch.setattr(worker.engine.topics, "reload", counted)
     wanted = [Wanted(topic_id=uuid.uuid4(), partitions=[part(0), part(1)]) for _ in range(50)]

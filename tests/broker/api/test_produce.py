@@ -190,7 +190,7 @@ async def test_requests_of_one_connection_keep_their_order_if_one_has_an_unknown
     released = anyio.Event()
     found = {}
 
-    monkeypatch.setattr(topics, "reload", released.wait)
+    monkeypatch.setattr(topics, "reload", lambda **_: released.wait())
 
     async def put_next(number: int) -> None:
         batch = a_batch(producer_id=9, producer_epoch=0, base_sequence=number)

@@ -85,8 +85,8 @@ async def test_after_redis_has_gone_back_everything_is_read(copy, valkey):
 async def test_groups_and_transactional_ids_note_their_changes(valkey, whole_reads):
     settings = Settings(storage_url=valkey.url, group_tend_ms=3_600_000)
     async with Engine.open(settings) as reader, Engine.open(settings) as writer:
+        copies = [reader.groups.group_list._copy, reader.transactions._id_list]
         for name in ("first", "second", "third"):
-            whole_reads.clear()
             await writer.groups.group_list.add(name, None)
             await writer.transactions.init_producer(name, 1_000)
             if name == "third":
@@ -94,7 +94,7 @@ async def test_groups_and_transactional_ids_note_their_changes(valkey, whole_rea
                 await writer.transactions.forget("first")
             await reader.groups.refresh_list()
             ids = await reader.transactions.refresh_list()
-            assert len(whole_reads) == (2 if name == "first" else 0)
+            assert [whole_reads.count(each) for each in copies] == [1, 1]
         assert reader.groups.group_list.summaries.keys() == ids.keys() == {"second", "third"}
 
 

@@ -147,7 +147,7 @@ async def test_thousands_of_objects_are_deleted_in_steps(valkey: Any, tmp_path: 
 
 
 async def test_nothing_is_deleted_while_a_replica_is_missing(valkey: Any, tmp_path: Path) -> None:
-    async with tiered_engine(valkey.url, tmp_path) as engine:
+    async with tiered_engine(valkey.url, tmp_path, replicas=0) as engine:  # or a poll would count them again
         engine.durability._timeout_ms = 500  # only for the replica
         topic = await copied_topic(engine, 30)
         await engine.log.trim([(topic, 0, 60)])

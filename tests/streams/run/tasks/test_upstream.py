@@ -203,9 +203,9 @@ async def test_a_task_gets_far_ahead_while_others_are_read(monkeypatch: pytest.M
         sender, reader = [instance_of(app).streams.tasks[name, 0] for name in ("lines", "app-one")]
         bounds = t.engine.log.bounds
 
-        async def sends(*wanted: Any) -> Any:
+        async def sends(*wanted: Any, **options: Any) -> Any:
             sender.ahead.add(1, AHEAD_RECORDS)
-            return await bounds(*wanted)
+            return await bounds(*wanted, **options)
 
         monkeypatch.setattr(t.engine.log, "bounds", sends)
         await Upstream(t.engine, "app", app.topology.subtopologies(), lambda: 0).refresh([sender, reader])
