@@ -382,6 +382,7 @@ async def test_a_stored_commit_succeeds_although_its_repetition_is_fenced(
     monkeypatch.setattr(transactions, "end", lose_response)
     async with Producer(connection, transactional_id="shop") as producer:
         await commit_order(producer, b"tea")
+        monkeypatch.setattr("redbroker.engine.transactions.transactions.FORGOTTEN_MS", 1_000)
         for _ in range(2):
             with pytest.raises(Fenced):
                 await producer.transaction().__aenter__()

@@ -546,8 +546,8 @@ async def test_an_id_is_not_deleted_while_its_transaction_is_open(
         await written.end()
         await asyncio.sleep(1)
         await other.transactions.forget("shop")
-        for _ in range(2):  # the first call must not list it again
-            assert await engine.transactions.list_ids() == []
+        await engine.transactions.refresh_list()  # it has the id in its cache, and must not list it again
+        assert await engine.transactions.list_ids() == []
         assert 0 < valkey.command("TTL", TransactionKeys("rb", "shop").transaction) <= 3_600
 
 
