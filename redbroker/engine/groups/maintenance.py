@@ -372,7 +372,7 @@ class Maintenance:
     async def _maintain(self, name: str, schedule: Schedule) -> None:
         """Do what is due in one group, and schedule its next check.
 
-        That is: remove expired members or end a deadline, correct the group's entry in the list, and delete old
+        That is: remove expired members, end a deadline or correct the group's entry in the list, and delete old
         offsets. A group that two checks in a row do not find is removed from the list.
         """
         began_s = self._loop.time()
@@ -399,7 +399,8 @@ class Maintenance:
             await self.expire(name, status.expired)
         elif 0 < status.deadline_ms <= status.now_ms:
             await self._groups.step(name, Tick())
-        await self._correct_list(name, status)
+        else:  # after a change, `status` is outdated, and the change itself has updated the list
+            await self._correct_list(name, status)
         # A share group has no offsets, but must not be deleted as unused: its progress is stored with the partitions.
         if offsets_due and status.type != "share":
             await self._delete_old_offsets(name, status)
@@ -449,17 +450,14 @@ class Maintenance:
         return min(self._loop.time() + left_s, schedule.offsets_check_s)
 
     async def _correct_list(self, name: str, status: GroupStatus) -> None:
-        """Update the entry of a group in the list of groups if it differs from `status`.
-
-        Nothing is written if members have expired, because their removal has made `status` outdated.
-        """
+        """Update the entry of a group in the list of groups if it differs from `status`."""
         if status.version == b"0":  # the group only has offsets
             current_summary = encode_summary(None)
         else:
             current_summary = orjson.dumps(
                 {"type": status.type, "protocol_type": status.protocol_type, "phase": status.state}
             )
-        if self._groups.group_list.summaries.get(name) != current_summary and not status.expired:
+        if self._groups.group_list.summaries.get(name) != current_summary:
             await self._groups.group_list.update(name, current_summary)
 
     # --- offsets ---------------------------------------------------------------------------------------------------

@@ -668,6 +668,35 @@ async def test_a_group_that_is_missing_from_the_list_is_added_again(
     assert [each.name for each in await engine.groups.list()] == ["g"]
 
 
+@pytest.mark.virtual_time
+async def test_the_list_does_not_return_to_the_state_before_a_deadline(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with opened(valkey, group_initial_rebalance_delay_ms=500) as engine:
+        update = engine.groups.group_list.update
+        states = []
+
+        def note_state(name: str, summary: bytes) -> Any:
+            states.append(json.loads(summary)["phase"])
+            return update(name, summary)
+
+        with pytest.raises(TimeoutError):  # it never syncs, so only the deadline changes the group
+            await asyncio.wait_for(Member(engine.groups, "g", "a").enter(), 0.2)
+        monkeypatch.setattr(engine.groups.group_list, "update", note_state)
+        await asyncio.sleep(1)
+    assert states == ["CompletingRebalance"]
+
+
+@pytest.mark.virtual_time
+async def test_maintenance_corrects_an_outdated_state_in_the_list(engine: Engine) -> None:
+    await Member(engine.groups, "g", "a", session_timeout_ms=60_000).enter()
+    await asyncio.sleep(1)
+    await engine.groups.group_list.add("g", None)
+    assert [each.state for each in await engine.groups.list()] == ["Empty"]
+    await asyncio.sleep(15)
+    assert [each.state for each in await engine.groups.list()] == ["Stable"]
+
+
 async def test_a_deleted_group_is_not_listed_again(valkey: Server) -> None:
     async with opened(valkey, group_tend_ms=60_000) as one, opened(valkey, group_tend_ms=60_000) as other:
         member = Member(one.groups, "g", "a")
@@ -836,6 +865,7 @@ async def test_a_group_of_a_later_version_disturbs_no_other(
     await engine.workers.register("h", 1)
     for name, fields in {"new type": {"type": "connect"}, "new state": {"phase": "Paused"}}.items():
         await Member(engine.groups, name, "a").enter()
+        await engine.groups.group_list.read()  # it follows the update of the list, for which nothing waits
         later = json.loads(valkey.command("GET", f"rb:{{g:{name}}}:state")) | fields
         valkey.command("SET", f"rb:{{g:{name}}}:state", json.dumps(later))
         valkey.command("HINCRBY", f"rb:{{g:{name}}}:head", "version", 1)
