@@ -188,9 +188,7 @@ async def test_the_first_write_follows_an_address_although_the_old_master_shows_
 async def test_the_first_write_goes_to_the_master_that_sentinel_has_promoted() -> None:
     with a_sentinel() as servers:
         async with an_idle_sender(servers.url, NO_POLLS, acks=1) as sender:
-            servers.sentinel.command("SENTINEL", "FAILOVER", "mymaster")
-            port = b"%d" % servers.replica.port
-            await until(lambda: port in servers.sentinel.command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster"))
+            await asyncio.to_thread(servers.failover)
             await sender.append()
             assert servers.replica.command("XLEN", LOG) == 2
 

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import hiredis
 
+from redbroker.engine.storage import parse_hash
 from tests.support.servers import Server, free_port, redis_binary, started, wait_until
 
 SLOTS = 16_384
@@ -228,10 +229,25 @@ class Sentinels:
         self.master.kill()
         self.sentinel.command("SENTINEL", "SET", "mymaster", "down-after-milliseconds", "1000")
 
+    def failover(self) -> None:
+        """Let the Sentinel promote the replica while the master runs. Return when it names the new master.
+
+        Without a recent INFO of the replica, the Sentinel rejects or aborts a failover. It is then asked again.
+        """
+
+        def is_promoted() -> bool:
+            master = parse_hash(self.sentinel.command("SENTINEL", "MASTER", "mymaster"))
+            if int(master["port"]) == self.master.port and b"failover_in_progress" not in master["flags"]:
+                self.sentinel.command("SENTINEL", "FAILOVER", "mymaster")
+            _, port = self.sentinel.command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster")
+            return int(port) == self.replica.port
+
+        wait_until(is_promoted, what="the replica is promoted")
+
 
 @contextlib.contextmanager
 def a_sentinel() -> Iterator[Sentinels]:
-    """A master, its replica, and a Sentinel, which promotes the replica after `kill_master` only.
+    """A master, its replica, and a Sentinel, which promotes the replica only after `kill_master` or `failover`.
 
     It would otherwise do so whenever a busy machine makes the master wait for a second.
     """
@@ -255,8 +271,9 @@ def a_sentinel() -> Iterator[Sentinels]:
 
 
 def _knows_replica(sentinel: Server) -> bool:
-    fields = sentinel.command("SENTINEL", "MASTER", "mymaster")
-    return bool(dict(zip(fields[::2], fields[1::2], strict=False))[b"num-slaves"] == b"1")
+    """Return True if the replica has replied to the Sentinel, which lists it already before it connects."""
+    replicas = [parse_hash(fields) for fields in sentinel.command("SENTINEL", "REPLICAS", "mymaster")]
+    return [(replica["flags"], replica["master-link-status"]) for replica in replicas] == [(b"slave", b"ok")]
 
 
 def make_certificate(directory: Path) -> tuple[Path, Path]:

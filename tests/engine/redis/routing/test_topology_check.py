@@ -53,5 +53,5 @@ async def test_sentinel_is_asked_only_when_the_master_has_lost_a_replica() -> No
     with a_sentinel() as servers:
         async with opened(servers.url) as storage:
             await wait_for_polls_without_connections(storage, servers.master)
-            servers.sentinel.command("SENTINEL", "FAILOVER", "mymaster")
+            await asyncio.to_thread(servers.failover)
             await poll_until_served(storage, b"any", servers.replica)
