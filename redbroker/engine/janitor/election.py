@@ -102,6 +102,7 @@ class Election:
         self._holder = f"{socket.gethostname()} {os.getpid()} {secrets.token_hex(4)}"
         self._step_count = 0
         self._due_s = 0.0
+        self._changed_s = math.inf  # apart from `_due_s`, which the reply to an earlier request may still set
         self._asked_with: object = None  # the situation at the last request; in another one, it asks at once
         self._held_key: bytes | None = None
         self._hindered_until_s = -math.inf
@@ -120,7 +121,7 @@ class Election:
 
     def changed(self) -> None:
         """Ask soon, because the holder may have resigned."""
-        self._due_s = min(self._due_s, self._now_s())
+        self._changed_s = min(self._changed_s, self._now_s())
 
     def note_error(self, error: KafkaError) -> None:
         """Make way for other processes if this error of the janitor may not happen to them."""
@@ -135,11 +136,12 @@ class Election:
         delay_steps = 0 if reads or self.is_elected else SENDER_STEPS
         if self._step_count < FIRST_STEPS + delay_steps and not self._pressure.is_memory_short:
             return
-        is_due = self._now_s() >= self._due_s + delay_steps * self._intervals.step_s
+        is_due = self._now_s() >= min(self._due_s, self._changed_s) + delay_steps * self._intervals.step_s
         if not is_due and self._asked_with == self._describe_situation(reads):
             return
         lease_ms = self._settings.janitor_lease_ms * (1 if reads else SENDER_LEASE_FACTOR)
         self._due_s = self._now_s() + lease_ms / 1000 / 2
+        self._changed_s = math.inf
         self._asked_with = self._describe_situation(reads)
         if self._workers.live() and not reads:  # an idle sender does not notice by itself that the last one has died
             await self._workers.refresh()

@@ -118,6 +118,40 @@ async def test_a_reader_goes_before_a_sender_and_hands_back_when_it_stops(fleet:
 
 
 @pytest.mark.virtual_time
+async def test_a_resignation_counts_although_it_arrives_before_an_older_reply(fleet: Fleet) -> None:
+    first = await fleet.start()
+    await asyncio.sleep(6)
+    second = await fleet.start()
+    run = second.engine.storage.run
+
+    async def deliver_after_resignation(request: asyncio.Future[Any]) -> Any:
+        reply = await request
+        await first.stop()
+        await asyncio.sleep(0.1)
+        return reply
+
+    def run_with_late_outcome(script: Any, *arguments: Any, **options: Any) -> Any:
+        request = run(script, *arguments, **options)
+        return deliver_after_resignation(request) if script.name == "elect" else request
+
+    second.engine.storage.run = run_with_late_outcome
+    await asyncio.sleep(12)
+    assert second.calls.count("elect") == 2
+    assert "maintaining" in vars(second.engine)
+
+
+@pytest.mark.virtual_time
+async def test_after_a_resignation_also_the_loser_asks_only_once(fleet: Fleet) -> None:
+    first = await fleet.start()
+    await asyncio.sleep(6)
+    others = [await fleet.start() for _ in range(2)]
+    await asyncio.sleep(6)
+    await first.stop()
+    assert await fleet.find_callers("elect", 4) == others
+    assert not await fleet.find_callers("elect", 10)
+
+
+@pytest.mark.virtual_time
 @pytest.mark.parametrize(("reads", "takeover_s"), [(True, 11), (False, 33)])
 async def test_another_process_takes_over_and_keeps_the_duty(fleet: Fleet, reads: bool, takeover_s: int) -> None:
     first = await fleet.start(reads=reads)
