@@ -569,7 +569,9 @@ class Groups:
         created = before is None
         self.on_change(cached.name, created)
         new_summary = encode_summary(after)
-        if self.group_list.summaries.get(cached.name) != new_summary:
+        # The local copy of the list can be old, so it never saves the write of a new state.
+        has_new_state = not created and encode_summary(before) != new_summary
+        if has_new_state or self.group_list.summaries.get(cached.name) != new_summary:
             # Nothing waits for this, and an error is discarded: `Maintenance` corrects the list.
             update = self.group_list.update(cached.name, new_summary)
             update.add_done_callback(lambda done: done.cancelled() or done.exception())

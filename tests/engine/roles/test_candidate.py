@@ -294,6 +294,20 @@ async def test_the_last_member_of_another_service_is_removed_and_its_offsets_sta
 
 
 @pytest.mark.virtual_time
+async def test_a_sender_lists_a_group_as_empty_each_time_that_its_last_member_has_died(fleet: Fleet) -> None:
+    sender = await fleet.start()
+    await sender.write("orders", {})
+    for member_id in ("pod", "next pod"):
+        member = await fleet.start()
+        joining = ConsumerHeartbeat(member_id, 0, rebalance_timeout_ms=60_000, topics=("orders",))
+        await member.engine.groups.consumer_heartbeat("billing", joining)
+        assert [group.state for group in await member.engine.groups.list()] == ["Stable"]
+        await member.stop()
+        await asyncio.sleep(200)
+        assert [group.state for group in await sender.engine.groups.list()] == ["Empty"], member_id
+
+
+@pytest.mark.virtual_time
 async def test_a_lease_from_before_the_clock_was_set_back_stops_nothing(fleet: Fleet) -> None:
     later_ms = int(time.time() * 1000) + 3_600_000
     lease = {"holder": "dead", "rank": 7, "renewed": later_ms, "until": later_ms + 10_000, "trimmed": later_ms}
