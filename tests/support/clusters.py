@@ -235,14 +235,14 @@ class Sentinels:
         Without a recent INFO of the replica, the Sentinel rejects or aborts a failover. It is then asked again.
         """
 
-        def is_promoted() -> bool:
+        def try_to_promote() -> bool:
             master = parse_hash(self.sentinel.command("SENTINEL", "MASTER", "mymaster"))
             if int(master["port"]) == self.master.port and b"failover_in_progress" not in master["flags"]:
                 self.sentinel.command("SENTINEL", "FAILOVER", "mymaster")
             _, port = self.sentinel.command("SENTINEL", "GET-MASTER-ADDR-BY-NAME", "mymaster")
             return int(port) == self.replica.port
 
-        wait_until(is_promoted, what="the replica is promoted")
+        wait_until(try_to_promote, what="the replica is promoted")
 
 
 @contextlib.contextmanager

@@ -102,7 +102,7 @@ class Election:
         self._holder = f"{socket.gethostname()} {os.getpid()} {secrets.token_hex(4)}"
         self._step_count = 0
         self._due_s = 0.0
-        self._changed_s = math.inf  # apart from `_due_s`, which the reply to an earlier request may still set
+        self._changed_s = math.inf  # when `changed` was called; in `_due_s`, an older reply would overwrite it
         self._asked_with: object = None  # the situation at the last request; in another one, it asks at once
         self._held_key: bytes | None = None
         self._hindered_until_s = -math.inf

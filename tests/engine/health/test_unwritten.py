@@ -106,10 +106,11 @@ async def test_a_log_that_has_moved_before_its_state_is_not_unwritten(cluster: C
         target.command("CLUSTER", "SETSLOT", slot, "IMPORTING", source.command("CLUSTER", "MYID"))
         source.command("CLUSTER", "SETSLOT", slot, "MIGRATING", target.command("CLUSTER", "MYID"))
         source.command("MIGRATE", "127.0.0.1", target.port, "", 0, 5_000, "KEYS", keys.log, keys.times, keys.producers)
-        unwritten_retries = await engine.status.find_unwritten_retries(MANY_READS)
-    for node in (source, target):  # later tests get the same cluster
-        node.command("CLUSTER", "SETSLOT", slot, "STABLE")
-    assert TopicPartition(RETRIES, 0) not in unwritten_retries
+        try:
+            assert TopicPartition(RETRIES, 0) not in await engine.status.find_unwritten_retries(MANY_READS)
+        finally:
+            for node in (source, target):  # later tests get the same cluster
+                node.command("CLUSTER", "SETSLOT", slot, "STABLE")
 
 
 @pytest.mark.parametrize("witness", ["commit", "earlier report"])
