@@ -85,21 +85,32 @@ UNKNOWN_EPOCH = -1
 NULL_MEANS_ALL_SINCE = 1
 EPOCHS_SINCE = 7
 IDS_SINCE = 12
+TOP_LEVEL_ERROR_SINCE = 13
 
 
 @API
 async def metadata(request: Any, ctx: RequestContext) -> Any:
+    """Return the workers and the topics. If no worker is alive, return an error or close the connection instead."""
+    try:
+        return await build_response(request, ctx)
+    except KafkaError:
+        # Before v13, only a topic can carry an error. Without one, clients would believe that the cluster is empty.
+        # From v13 on, the whole response has the error, for which librdkafka's DescribeTopics aborts its process.
+        is_error_harmless = request.topics and ctx.version < TOP_LEVEL_ERROR_SINCE
+        if is_error_harmless or ctx.engine.workers.live(ctx.session.listener):
+            raise
+        ctx.closes = True
+        return None
+
+
+async def build_response(request: Any, ctx: RequestContext) -> Any:
     """Return the workers and the topics from the caches. Ask Redis only for leader epochs and for unknown topics.
 
-    This may create unknown topics. If no worker is alive and the request names no topic, close the connection instead.
+    This may create unknown topics. Raises KafkaError if no worker is alive, also if the last one leaves meanwhile.
     """
     workers = ctx.engine.workers
     listener = ctx.session.listener
     if not workers.live(listener):
-        # Before v13, only a topic can carry an error. Without one, clients would believe that the cluster is empty.
-        if not request.topics:
-            ctx.closes = True
-            return None
         raise KafkaError(ErrorCode.LEADER_NOT_AVAILABLE, "No worker is alive.")
     entries = await find_requested_topics(request, ctx)  # each is a `Topic`, or a result with an error
     topics = [entry for entry in entries if isinstance(entry, Topic)]

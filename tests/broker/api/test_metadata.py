@@ -271,14 +271,40 @@ async def test_without_live_workers_the_response_is_an_error(worker: DirectWorke
     await worker.topic()
     await worker.engine.workers.deregister()
     await worker.engine.workers.refresh()
-    response = await ask(worker, "orders", version=13)
-    assert response.error_code == ErrorCode.LEADER_NOT_AVAILABLE
+    response = await ask(worker, "orders", version=12)
     assert only(response, "topics").error_code == ErrorCode.LEADER_NOT_AVAILABLE
     assert not response.brokers
     for version in VERSIONS:  # there is no place for the error
         request = read_request(request_frame(API, version, 1, topics=None if version else []))
         assert await respond(request, worker.broker, worker.session) is None
         assert request.closes
+    request = read_request(request_frame(API, 13, 1, topics=[Asked(name="orders")]))
+    assert await respond(request, worker.broker, worker.session) is None, "librdkafka would abort for the error"
+    assert request.closes
+
+
+@pytest.mark.parametrize(("version", "topics"), [(12, None), (13, [Asked(name="orders")])])
+@pytest.mark.parametrize("is_last", [True, False])
+async def test_only_the_last_worker_closes_the_connection_if_it_leaves_during_a_request(
+    workers: list[DirectWorker], monkeypatch: pytest.MonkeyPatch, version: int, topics: Any, is_last: bool
+) -> None:
+    worker, other = workers
+    load = worker.engine.log.load_leader_epochs
+
+    async def leave_and_load(partitions: Any) -> Any:
+        if is_last:
+            await other.engine.workers.deregister()
+        await worker.engine.workers.deregister()
+        await worker.engine.workers.refresh()
+        return await load(partitions)
+
+    await worker.topic()
+    monkeypatch.setattr("redbroker.broker.state.leader_epochs.READ_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(worker.engine.log, "load_leader_epochs", leave_and_load)
+    request = read_request(request_frame(API, version, 1, topics=topics))
+    segments = await respond(request, worker.broker, worker.session)
+    assert request.closes == is_last
+    assert (segments is None) == is_last
 
 
 @pytest.mark.parametrize("name", ["__consumer_offsets", "__transaction_state", "__share_group_state"])
