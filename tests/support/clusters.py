@@ -40,9 +40,8 @@ class Cluster:
         """Return the server that reports this slot as its own."""
         for node in self.nodes:
             with contextlib.suppress(OSError):
-                for first, last, master, *_ in node.command("CLUSTER", "SLOTS", timeout_s=1):
-                    if first <= slot <= last and master[1] == node.port:
-                        return node
+                if _serves(node, slot):
+                    return node
         raise AssertionError(f"no live master for slot {slot}")
 
     def replica_of(self, master: Server) -> Server:
@@ -105,23 +104,19 @@ class Cluster:
         return replica
 
     def migrate_atomically(self, slot: int, target: Server) -> None:
-        """Move a slot with Valkey's CLUSTER MIGRATESLOTS. It may fail soon after a failover, and is then repeated."""
+        """Move a slot on Valkey 9 or Redis 8.4. It may fail soon after a failover, and is then repeated."""
         source = self.master_of(slot)
-        node = target.command("CLUSTER", "MYID").decode()
 
-        def moved() -> bool:
-            try:
-                owner = self.master_of(slot)
-            except AssertionError:  # during the change, no server reports the slot
+        def try_to_move() -> bool:
+            if is_moving(source) or is_moving(target):
                 return False
-            replies = source.command("CLUSTER", "GETSLOTMIGRATIONS")
-            jobs = [dict(zip(job[::2], job[1::2], strict=True)) for job in replies]
-            ours = [job[b"state"] for job in jobs if job[b"slot_ranges"] == b"%d-%d" % (slot, slot)]
-            if owner is not target and all(state in (b"failed", b"cancelled") for state in ours):
-                source.command("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", node)
-            return owner is target
+            if _serves(source, slot):
+                start_move(source, target, slot, slot)
+                return False
+            return _serves(target, slot)
 
-        wait_until(moved, what="slot migration")
+        if source is not target:
+            wait_until(try_to_move, what="slot migration")
 
     def migrate_key_by_key(self, slot: int, target: Server) -> Iterator[str]:
         """Move a slot key by key. Yield after each step, so that a test can see ASK and TRYAGAIN."""
@@ -139,6 +134,29 @@ class Cluster:
             node.command("CLUSTER", "SETSLOT", slot, "NODE", target_id)
         yield "closed"
         wait_until(lambda: self.master_of(slot) is target, what="slot migration")
+
+
+def _serves(node: Server, slot: int) -> bool:
+    """Return True if a server reports this slot as its own."""
+    ranges = node.command("CLUSTER", "SLOTS", timeout_s=1)
+    return any(first <= slot <= last and master[1] == node.port for first, last, master, *_ in ranges)
+
+
+def start_move(source: Server, target: Server, first_slot: int, last_slot: int) -> None:
+    """Start an atomic move. Valkey takes the command at the source, and Redis at the target."""
+    if source.info("valkey_version"):
+        target_id = target.command("CLUSTER", "MYID")
+        source.command("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", first_slot, last_slot, "NODE", target_id)
+    else:
+        target.command("CLUSTER", "MIGRATION", "IMPORT", first_slot, last_slot)
+
+
+def is_moving(node: Server) -> bool:
+    """Return True if a master is the source or the target of an atomic move that has not ended."""
+    if node.info("valkey_version"):
+        states = {parse_hash(job)["state"] for job in node.command("CLUSTER", "GETSLOTMIGRATIONS")}
+        return not states <= {b"success", b"failed", b"cancelled"}
+    return b"cluster_slot_migration_active_tasks:0" not in node.command("CLUSTER", "INFO")
 
 
 @contextlib.contextmanager
