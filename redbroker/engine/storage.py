@@ -66,13 +66,15 @@ class Storage(Protocol):
     """Counters for the metrics."""
     idleness: Idleness
     """Whether this process is an idle sender, whose polls pause."""
-    cluster: bool
-    """Each key belongs to the master of its hash slot. Otherwise, one server has all keys."""
     mixes_slots: bool  # whether a script may have keys of several slots
     database: int
     keeps_in_sync: bool
     """Voters keep a list of in-sync copies, and `run_acked` waits for all of these. This can be the master alone."""
     service: Any  # None, unless it is a service that forbids INFO in scripts (`redis/service/`)
+
+    @property
+    def cluster(self) -> bool:
+        """Whether each key belongs to the master of its hash slot. Otherwise, one server has all keys, for now."""
 
     def call(self, key: bytes, *command: Argument, fail_fast: bool = False) -> asyncio.Future[Any]:
         """Send one command to the master of `key`. After a lost connection it may run twice.

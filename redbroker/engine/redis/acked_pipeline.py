@@ -48,6 +48,8 @@ LATE_S = 1.0
 """If a WAIT takes longer, time may have passed between a script and its WAIT."""
 NEW_CLIENT_S = 1.0
 """A replication client is new for so long, because a read of the topology that has begun can miss it."""
+LOST_CLIENT_S = 2.0
+"""For so long after a replica has disconnected, the topology is read again: the cluster may report that it has left."""
 FORBIDDEN_ERRORS = ("NOPERM", "ERR unknown command")
 REDIRECTING_ERRORS = TRANSIENT | {"MOVED"}
 """Errors after which a command may be sent to another node."""
@@ -173,6 +175,7 @@ class AckedPipeline(Pipeline):
         self._unknown_client_count = 0  # those of them that are not among the replicas in sync either
         self._listed_client_count = 0  # replication clients in the last ROLE
         self._new_client_until_s = 0.0
+        self._lost_client_until_s = 0.0
         self._awaited_replicas = 0
         self._pending_group_count = 0  # groups whose WAIT has not returned
         self._send_scheduled = False
@@ -265,6 +268,13 @@ class AckedPipeline(Pipeline):
         """
         return self.names is not None and replicas < max(len(self.names), len(self.in_sync.members))
 
+    def _needs_more_than_all(self, replicas: int) -> bool:
+        """Return whether a script would wait in vain: a replica was removed, or its slot came from a master with more.
+
+        It then ends with too few acknowledgements, and its caller tries again with the new number.
+        """
+        return replicas > self._router.masters.replica_counts.get(self.address, replicas)
+
     def _send_after_wait(self, connection: Connection) -> None:
         """Send ROLE, whose reply shows which of the clients that WAIT has counted are replicas."""
         connection.submit(self._role_command)
@@ -319,6 +329,7 @@ class AckedPipeline(Pipeline):
             if self.names is not None and len(clients) < self._listed_client_count:
                 # WAIT may have counted a connection that has closed since. The next WAIT decides.
                 self._wait_count = 0
+                self._lost_client_until_s = self._loop.time() + LOST_CLIENT_S
             self._listed_client_count = len(clients)
             self._end_acked(scripts, clients)
         if self._unverified:
@@ -370,7 +381,7 @@ class AckedPipeline(Pipeline):
                 if not all_in_sync_acked:
                     script_acks = script.replicas - 1  # it counts as not acknowledged
             has_enough = script_acks >= script.replicas
-            if not has_enough and now < script.deadline_s:
+            if not has_enough and now < script.deadline_s and not self._needs_more_than_all(script.replicas):
                 self._wait_again(script)
             elif has_enough and (self._wait_was_late or script.waited_again):
                 script.acked = script_acks
@@ -387,9 +398,12 @@ class AckedPipeline(Pipeline):
         """
         if self.retired:
             self._run_again(script)
-        else:
-            script.waited_again = True
-            self._unacked.append(script)
+            return
+        script.waited_again = True
+        self._unacked.append(script)
+        masters = self._router.masters
+        if masters.replica_counts and self._loop.time() < self._lost_client_until_s:
+            masters.refresh_soon()
 
     def _update_replica_names(self, script: AckedCommand) -> tuple[Names, ...] | None:
         """Return the replicas that can acknowledge a script, and store them in `script.names`.

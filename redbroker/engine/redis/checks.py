@@ -424,17 +424,18 @@ def describe_missing_replicas(
         server,
         f"{connected} of {replicas} replicas are connected",
         "acks=all is rejected while min.insync.replicas needs them",
-        f"start the missing replicas; if they were removed: {how_to_forget}, then restart all workers and apps",
+        f"start the missing replicas; if they were removed: {how_to_forget}",
     )
 
 
 def _explain_how_to_forget(settings: Settings, *, cluster: bool) -> str:
     """Return what an operator must do so that acks=all no longer waits for removed replicas."""
+    restart = "then restart all workers and apps"
     if settings.replicas is not None:
-        return "lower replicas"
+        return f"lower replicas, {restart}"
     if cluster:
         return "CLUSTER FORGET on every node"
-    delete_count = f"DEL {settings.key_prefix}:{{meta}}:replicas"
+    delete_count = f"DEL {settings.key_prefix}:{{meta}}:replicas, {restart}"
     if settings.storage_url.startswith(("sentinel:", "redis+sentinel:", "rediss+sentinel:")):
         return f"SENTINEL RESET on every Sentinel, {delete_count}"
     return delete_count

@@ -28,7 +28,7 @@ class Command(PendingReply):
     prefix: ScriptPrefix | None
     """Set for scripts: the start of `payload`."""
     slot: int
-    """The hash slot; 0 without a cluster."""
+    """The hash slot, also on a single server: that can become a cluster while the command waits."""
     attempts: int = 0
     """How often it was sent again."""
     once: bool = False

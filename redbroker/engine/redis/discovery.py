@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import replace
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
@@ -29,6 +30,7 @@ from redbroker.engine.redis.target import Access, Target
 from redbroker.engine.redis.topology import (
     Master,
     Topology,
+    count_nodes_in_shards,
     read_cluster_nodes,
     read_cluster_shards,
     read_cluster_slots,
@@ -78,7 +80,7 @@ async def discover(target: Target, known_masters: Iterable[Address] = (), *, tim
     addresses = list(dict.fromkeys((*target.seeds, *known_masters)))
     random.shuffle(addresses)
     addresses = addresses[:ASKED_NODES_MAX]
-    requests = [_ask_node(address, target.access, timeout_s) for address in addresses]
+    requests = [ask_node(address, target.access, timeout_s) for address in addresses]
     return await _select_newest(addresses, requests, timeout_s)
 
 
@@ -210,7 +212,7 @@ async def is_connected_replica(address: Address | None, access: Access) -> bool:
     return info.get("master_link_status") == "up"
 
 
-async def _ask_node(address: Address, access: Access, timeout_s: float) -> Topology:
+async def ask_node(address: Address, access: Access, timeout_s: float = TIMEOUT_S) -> Topology:
     """Read the topology from a Redis server: that of its cluster, or the server itself as the only master.
 
     Raises ConnectionError if it is a replica outside of a cluster, and `StorageError` if it is a Sentinel.
@@ -236,14 +238,22 @@ async def _ask_node(address: Address, access: Access, timeout_s: float) -> Topol
 async def _ask_cluster_node(address: Address, access: Access, timeout_s: float) -> Topology:
     """Read the topology from a node of a Redis Cluster. Raises ConnectionError if no slots are served yet.
 
-    CLUSTER SLOTS omits unreachable replicas. These are read from CLUSTER SHARDS or, if that is forbidden, from CLUSTER
-    NODES. If both are forbidden, they stay unknown.
+    CLUSTER SLOTS omits unreachable replicas. These are read from CLUSTER SHARDS or, if that is not enough, from
+    CLUSTER NODES. If both are forbidden, they stay unknown.
     """
     slots, info, shards = await ask(address, access, *CLUSTER_COMMANDS, timeout_s=timeout_s, optional=1)
     nodes = None
-    if shards is None:
+    if needs_node_list(info, shards):
         (nodes,) = await ask(address, access, ("CLUSTER", "NODES"), timeout_s=timeout_s, optional=1)
     return parse_cluster_topology(address, slots, info, shards, nodes)
+
+
+def needs_node_list(info_reply: bytes, shards_reply: object) -> bool:
+    """Return whether only CLUSTER NODES shows all nodes: CLUSTER SHARDS is forbidden, or has omitted some."""
+    if not isinstance(shards_reply, list):
+        return True
+    known_count = int(parse_info(info_reply).get("cluster_known_nodes", 0))
+    return count_nodes_in_shards(shards_reply) < known_count
 
 
 def parse_cluster_topology(
@@ -253,16 +263,18 @@ def parse_cluster_topology(
 
     Raises ConnectionError if no slots are served yet.
     """
-    epoch = int(parse_info(info_reply).get("cluster_current_epoch", 0))
+    info = parse_info(info_reply)
+    epoch = int(info.get("cluster_current_epoch", 0))
     shards = None
-    if isinstance(shards_reply, list):
-        shards = read_cluster_shards(shards_reply)
-    elif isinstance(nodes_reply, bytes):
+    if isinstance(nodes_reply, bytes):
         shards = read_cluster_nodes(nodes_reply)
+    elif isinstance(shards_reply, list):
+        shards = read_cluster_shards(shards_reply)
     topology = read_cluster_slots(slots_reply, address, epoch, shards)
     if not topology.masters:
         raise ConnectionError("its cluster serves no slots yet")
-    return topology
+    has_all_nodes = isinstance(nodes_reply, bytes) or not needs_node_list(info_reply, shards_reply)
+    return replace(topology, lists_all_nodes=has_all_nodes and info.get("cluster_state") == "ok")
 
 
 async def _ask_sentinel(address: Address, target: Target, timeout_s: float) -> Topology:

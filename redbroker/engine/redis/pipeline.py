@@ -64,6 +64,7 @@ class KnownMasters(Protocol):
     """What a pipeline needs from the part that follows the topology."""
 
     are_several: bool
+    replica_counts: dict[Address, int]
 
     @property
     def silence_max_s(self) -> float: ...

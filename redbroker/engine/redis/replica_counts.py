@@ -1,20 +1,17 @@
-"""The number of replicas of each Redis master: the most ever seen.
+"""The number of replicas of each Redis master, including those that are missing.
 
-Redis can promote any replica of a master, so acks=all waits for all of them. The count only rises. If fewer are
-connected later, a replica has stopped or the master was replaced.
+Redis can promote any replica of a master, so acks=all waits for all of them. A new replica counts when it is in sync;
+otherwise, acks=all would fail while it loads its copy. At the first look at a master, all of its replicas count.
 
-    a, replicas b c      d, replica e                   a 2   d 1    (c counts only after its first synchronisation)
-    b, replica c         d, replica e    a has stopped  b 2   d 1    (b was a replica of a, so it keeps a's count)
+A Redis Cluster reports all replicas, also those that have stopped, so it is believed (`routing/shard_members.py`).
 
-Node ids have the counts, because a replica can become the master. A new replica counts when it is in sync; otherwise,
-acks=all would fail while it loads its copy. At the first look at a master, all of its replicas count. A replica that
-was removed or moved to another master counts until the process restarts.
+A single master lists only the connected ones, and a removed replica looks like one that has stopped. So there
+the count is the most ever seen. Redis stores it (`rb:{meta}:replicas`), so that a worker that starts while a replica is
+down does not treat acks=all like acks=1. Every process raises it at its start and every `metadata_refresh_ms`. To lower
+it, run `DEL rb:{meta}:replicas` and restart all workers and apps. Replicas that do not answer whether they are replicas
+count only while they are connected.
 
-A cluster reports all replicas, also those that have stopped. A single master lists only the connected ones. So that a
-worker that starts while a replica is down does not treat acks=all like acks=1, Redis stores the most replicas ever seen
-(`rb:{meta}:replicas`). Every process raises this number at its start and every `metadata_refresh_ms`. To lower it, run
-`DEL rb:{meta}:replicas` and restart all workers and apps. Replicas that do not answer whether they are replicas count
-only while they are connected. The setting `replicas` replaces all of this.
+The setting `replicas` replaces all of this.
 """
 
 from __future__ import annotations
@@ -23,10 +20,12 @@ import logging
 from typing import TYPE_CHECKING
 
 from redbroker.base.periodic import repeat
+from redbroker.engine.metadata.durability import format_count_range
 from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multiplier
 from redbroker.engine.redis.checks import describe_missing_replicas
 from redbroker.engine.redis.replica_names import check_replica_names
 from redbroker.engine.redis.replicas import parse_replication_clients
+from redbroker.engine.redis.routing.shard_members import ShardMembers
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import SLOTS
 
@@ -55,6 +54,7 @@ class ReplicaCounts:
         self._interval_s = settings.metadata_refresh_ms / 1000
         self.interval_multiplier: IntervalMultiplier = get_default_multiplier
         self._count_by_node: dict[str, int] = {}  # by node id of a master or replica: the replicas of its master
+        self._shard_members = ShardMembers()
         self._recognized: set[Names] = set()  # connected clients that have answered that they are replicas
         self._stored_count = 0  # the most ever seen, from Redis
         self._is_counting = settings.replicas is None and not storage.service
@@ -133,28 +133,39 @@ class ReplicaCounts:
         self._lacked_replicas = lacks_replicas
 
     def count(self, topology: Topology) -> None:
-        """Raise the replica count of each master to what a new topology shows, and pass the counts to `durability`.
+        """Count the replicas of each master in a new topology, and pass the counts to `durability`.
 
-        A count never falls, because a replica that is missing now may still be promoted later. The exception are
-        unverified replicas: replication clients that this process cannot reach to ask what they are. They are added to
-        the count only while they are connected.
+        Unverified replicas are replication clients that this process cannot reach to ask what they are. They are added
+        to the count only while they are connected.
         """
         self._update_recognized(topology)
-        count_min = self._stored_count
-        if not self._count_by_node:  # the first topology
-            count_min = max(count_min, self._find_smallest_count(topology))
-        counts = {master: max(self._count_replicas(master), count_min) for master in topology.masters}
-        for master, replica_count in counts.items():
-            previous_count = self._count_by_node.get(master.node_ids[0], replica_count)
-            if self._durability.waits_for_all and replica_count > previous_count:
-                copies = 1 + replica_count + self._count_unverified(master)
-                log.warning("%s has a new replica: acks=all now waits for %d copies.", master.address, copies)
-            self._count_by_node.update(dict.fromkeys(master.node_ids, replica_count))
+        believes_cluster = topology.cluster and topology.lists_unreachable
+        if believes_cluster:
+            self._shard_members.update(topology)
+            counts = self._shard_members.count_replicas(topology)
+            self._storage.masters.replica_counts = {master.address: count for master, count in counts.items()}
+        else:
+            counts = {master: max(self._count_replicas(master), self._stored_count) for master in topology.masters}
+            self._storage.masters.replica_counts = {}
         counts_by_ranges = []
         for master, replica_count in counts.items():
+            # Only outside of a cluster does a new replica need care: its count stays when it is removed.
+            self._log_change(master, replica_count, logging.INFO if believes_cluster else logging.WARNING)
+            self._count_by_node.update(dict.fromkeys(master.node_ids, replica_count))
             ranges = master.ranges if topology.cluster else ALL_SLOTS
             counts_by_ranges.append((ranges, replica_count + self._count_unverified(master)))
         self._durability.set_replicas(counts_by_ranges)
+        self._durability.source = self._storage.source
+
+    def _log_change(self, master: Master, replica_count: int, level: int) -> None:
+        """Log that acks=all waits for another number of copies at a master, if it does."""
+        previous_count = self._count_by_node.get(master.node_ids[0], replica_count)
+        if replica_count == previous_count or not self._durability.waits_for_all:
+            return
+        change = "a new replica" if replica_count > previous_count else "fewer replicas"
+        copy_count = 1 + replica_count + self._count_unverified(master)
+        copies = format_count_range(copy_count, copy_count, "copy", "copies")
+        log.log(level, "%s has %s: acks=all now waits for %s.", master.address, change, copies)
 
     def _update_recognized(self, topology: Topology) -> None:
         """Remember which of the listed replicas have confirmed that they are replicas, now or earlier."""
@@ -195,7 +206,7 @@ class ReplicaCounts:
         for address, (connected, expected) in self._missing.items():
             if missing_before.get(address) != (connected, expected):
                 finding = describe_missing_replicas(
-                    str(address), connected, expected, self._settings, cluster=topology.cluster
+                    str(address), connected, expected, self._settings, cluster=not self._is_storing
                 )
                 log.warning(str(finding))
         for master in topology.masters:
@@ -205,18 +216,6 @@ class ReplicaCounts:
     def _count_unverified(self, master: Master) -> int:
         """Return how many connected clients of a master have never confirmed that they are replicas."""
         return sum(replica.unverified and replica.names not in self._recognized for replica in master.named_replicas)
-
-    def _find_smallest_count(self, topology: Topology) -> int:
-        """Return the replica count of the master that has the fewest, assuming that dead masters return as replicas.
-
-        A dead master may return as a replica of any other master. So each is added to the master that has the fewest
-        replicas at that point.
-        """
-        counts = sorted(master.replicas - self._count_unverified(master) for master in topology.masters)
-        for _ in topology.dead_masters:
-            counts[0] += 1
-            counts.sort()
-        return counts[0]
 
     async def _store_count(self, *, include_loading: bool, fail_fast: bool = False) -> None:
         """Raise the count in Redis to that of the master with the fewest replicas, and keep the stored result.

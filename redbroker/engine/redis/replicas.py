@@ -45,6 +45,8 @@ class Replica(NamedTuple):
     """Whether the replica has not yet received its first copy of the data."""
     unverified: bool = False
     """Whether this is a replication client that this process cannot connect to, to check that it is a replica."""
+    has_failed: bool = False
+    """Whether a Redis Cluster reports it as unreachable."""
 
 
 def names_of(hosts: Iterable[str], ports: Iterable[int]) -> Names:

@@ -69,9 +69,7 @@ class RedisStorage:
         self.target = target
         self.stats = RedisStats()
         self.idleness = Idleness()
-        self.cluster = topology.cluster
         self.keeps_in_sync = topology.quorum is not None
-        self.lists_unreachable = topology.lists_unreachable
         self.database = target.access.database
         self.mixes_slots = not topology.is_redis_cluster
         self.service: Service | None = None
@@ -81,6 +79,7 @@ class RedisStorage:
         self._router = CommandRouter(self, settings, target, topology, self._scripts)
         self._routes = self._router.routes
         self.masters = self._router.masters
+        self.masters.on_refresh(self._stop_mixing_slots_in_cluster)
         self.topology_check = TopologyCheck(self, self.masters, target.access, settings)
         self._login_renewal: asyncio.Task[None] | None = None
         if target.access.can_change:
@@ -124,12 +123,26 @@ class RedisStorage:
                 self._router.switch_to_service(self.service)
                 return
 
+    def _stop_mixing_slots_in_cluster(self, topology: Topology) -> None:
+        if topology.is_redis_cluster:
+            self.mixes_slots = False
+
     # --- the servers ---------------------------------------------------------------------------------------------
 
     @property
     def topology(self) -> Topology:
         """The masters and their replicas at the last refresh."""
         return self.masters.topology
+
+    @property
+    def cluster(self) -> bool:
+        """Whether hash slots decide which master has a key. This changes if a single server becomes a cluster."""
+        return self.masters.topology.cluster
+
+    @property
+    def lists_unreachable(self) -> bool:
+        """Whether the servers also report the replicas that are not connected."""
+        return self.masters.topology.lists_unreachable
 
     @property
     def replicas(self) -> int:
@@ -167,7 +180,7 @@ class RedisStorage:
 
     def master_of(self, key: bytes) -> Address:
         """Return the address of the master that serves a key now."""
-        return self._routes.owners[key_slot(key) if self.cluster else 0].address
+        return self._routes.get_owner(key_slot(key)).address
 
     def replicas_of(self, server: str) -> tuple[Replica, ...]:
         """Return the replicas that the master with this address had at the last refresh."""
@@ -199,7 +212,7 @@ class RedisStorage:
 
     def non_replicas(self, slot: int) -> bytes:
         """Return the clients that replicate from the master of a slot but are no replicas, written as in INFO."""
-        return self._routes.owners[slot if self.cluster else 0].acked.non_replicas
+        return self._routes.get_owner(slot).acked.non_replicas
 
     async def ask_voters(self, timeout_s: float) -> QuorumReport | None:
         """Return what all voters report now, or None without voters. Never fails: the report has the errors."""
@@ -223,8 +236,8 @@ class RedisStorage:
         for attempt in range(16 * SLOTS):
             hash_tag = str(attempt) if attempt else "meta"
             key = f"{self.settings.key_prefix}:{{{hash_tag}}}:probe".encode()
-            slot = key_slot(key) if self.cluster else 0
-            keys.setdefault(self._routes.owners[slot].pipeline, key)
+            owner = self._routes.get_owner(key_slot(key))
+            keys.setdefault(owner.pipeline, key)
             if len(keys) == master_count:
                 break
         return keys
@@ -237,7 +250,7 @@ class RedisStorage:
 
         With `fail_fast` and several masters, the call fails as soon as its master hangs.
         """
-        return self._send(key_slot(key) if self.cluster else 0, command, fail_fast)
+        return self._send(key_slot(key), command, fail_fast)
 
     def run(
         self,
@@ -276,13 +289,14 @@ class RedisStorage:
         command.created_s = loop.time()
         if once:
             command.once = True
-        route = self._routes.refusal or self._routes.direct[slot]  # a refusal is set if this version is too old
+        table = self._routes
+        route = table.refusal or table.direct[slot & table.slot_mask]  # a refusal is set if this version is too old
         route.submit(command)
         return command
 
     def flush(self, slot: int) -> None:
         """Send what `run` has submitted to the master of a slot now, not in the next iteration of the event loop."""
-        self._routes.direct[slot if self.cluster else 0].flush()
+        self._routes.direct[slot & self._routes.slot_mask].flush()
 
     def forget_unused_calls(self) -> None:
         """Drop what is cached for the script calls that were not made since the last call of this method."""
@@ -318,8 +332,9 @@ class RedisStorage:
         command.replicas = replicas
         command.waits = replicas > 0 or self.keeps_in_sync
         command.deadline_s = command.created_s + timeout_ms / 1000
-        routes = self._routes.acked if command.waits else self._routes.direct
-        route = self._routes.refusal or routes[command.slot]  # a refusal is set if this version is too old
+        table = self._routes
+        routes = table.acked if command.waits else table.direct
+        route = table.refusal or routes[command.slot & table.slot_mask]  # a refusal is set if this version is too old
         route.submit(command)
         return command
 
@@ -335,7 +350,7 @@ class RedisStorage:
             database_script = self._scripts.add_script(script)
             for node in self.masters.nodes.values():
                 node.pipeline.send_control("SCRIPT", "LOAD", database_script.source)
-        slot = key_slot(keys[0]) if self.cluster else 0
+        slot = key_slot(keys[0]) if keys else 0
         prefix = ScriptPrefix(database_script, keys, argument_count, slot)
         self._scripts.add_prefix(script, keys, argument_count, prefix)
         return prefix
@@ -355,7 +370,8 @@ class RedisStorage:
         command.slot = slot
         command.created_s = self._loop.time()
         command.prefix = None
-        route = self._routes.refusal or self._routes.direct[slot]  # a refusal is set if this version is too old
+        table = self._routes
+        route = table.refusal or table.direct[slot & table.slot_mask]  # a refusal is set if this version is too old
         route.submit(command)
         return command
 

@@ -29,6 +29,16 @@ class Master:
     named_replicas: tuple[Replica, ...] = ()
     """The replicas whose names are known."""
 
+    @property
+    def replicas_by_id(self) -> dict[str, Replica]:
+        """The replicas by their node ids. It is empty unless a Redis Cluster has reported them."""
+        return dict(zip(self.node_ids[1:], self.named_replicas, strict=False))
+
+    @property
+    def loading_ids(self) -> set[str]:
+        """The node ids of the replicas that are loading, in a Redis Cluster."""
+        return {node_id for node_id, replica in self.replicas_by_id.items() if replica.loading}
+
 
 @dataclass(frozen=True, slots=True)
 class Topology:
@@ -42,6 +52,12 @@ class Topology:
     """Whether unreachable replicas are counted."""
     dead_masters: tuple[str, ...] = ()
     """Node ids of former masters that are unreachable. Redis 7.0 does not report which master replaced them."""
+    empty_shards: frozenset[frozenset[str]] = frozenset()
+    """The node ids of each master without slots and its replicas. On Redis 7.0, a replaced master is among them."""
+    nodes_without_shard: frozenset[str] = frozenset()
+    """Node ids of replicas whose master has become a replica while they were away. Redis 7.0 has them in no shard."""
+    lists_all_nodes: bool = False
+    """Whether a Redis Cluster has forgotten each node that is not listed. A server that is cut off cannot know that."""
     replication_id: str = ""
     """Identifies the data of a master that was found without a cluster and without Sentinel."""
     server_ids: frozenset[str] = frozenset()
@@ -98,6 +114,9 @@ class Shards(NamedTuple):
     loading: frozenset[str] = frozenset()
     dead_masters: tuple[str, ...] = ()
     names: Mapping[str, Names] = {}
+    failed: frozenset[str] = frozenset()
+    empty: frozenset[frozenset[str]] = frozenset()
+    """Each master without slots, with its replicas."""
 
 
 def read_cluster_slots(reply: Sequence[Any], server: Address, epoch: int, shards: Shards | None) -> Topology:
@@ -128,6 +147,8 @@ def read_cluster_slots(reply: Sequence[Any], server: Address, epoch: int, shards
         epoch=epoch,
         lists_unreachable=shards is not None,
         dead_masters=known_shards.dead_masters,
+        empty_shards=known_shards.empty,
+        nodes_without_shard=frozenset(known_shards.names).difference(*known_shards.nodes, *known_shards.empty),
     )
 
 
@@ -160,7 +181,7 @@ def _build_replica(node_id: str, address: Address | None, shards: Shards) -> Rep
     names = shards.names.get(node_id, ())
     if not names and address is not None:
         names = names_of([address.host], [address.port])
-    return Replica(address, names, loading=node_id in shards.loading)
+    return Replica(address, names, loading=node_id in shards.loading, has_failed=node_id in shards.failed)
 
 
 def read_cluster_shards(reply: Sequence[Any]) -> Shards:
@@ -171,6 +192,8 @@ def read_cluster_shards(reply: Sequence[Any]) -> Shards:
     """
     shards: list[tuple[str, ...]] = []
     loading: set[str] = set()
+    failed: set[str] = set()
+    empty: set[frozenset[str]] = set()
     dead_masters: list[str] = []
     names: dict[str, Names] = {}
     for fields in reply:
@@ -181,12 +204,26 @@ def read_cluster_shards(reply: Sequence[Any]) -> Shards:
             hosts = (node.get(field, b"").decode() for field in (b"ip", b"endpoint", b"hostname"))
             ports = [node.get(b"port", 0), node.get(b"tls-port", 0)]
             names[node[b"id"].decode()] = names_of(hosts, ports)
+        failed.update(node for node, state in health.items() if state == b"fail")
         if shard[b"slots"]:
             shards.append(tuple(health))  # the ids of its nodes
             loading.update(node for node, state in health.items() if state == b"loading")
         else:
-            dead_masters += [node for node, state in health.items() if state == b"fail"]
-    return Shards(tuple(shards), frozenset(loading), tuple(dead_masters), names)
+            empty.add(frozenset(health))
+            dead_masters += [node for node in health if node in failed]
+    return Shards(
+        nodes=tuple(shards),
+        loading=frozenset(loading),
+        dead_masters=tuple(dead_masters),
+        names=names,
+        failed=frozenset(failed),
+        empty=frozenset(empty),
+    )
+
+
+def count_nodes_in_shards(reply: Sequence[Any]) -> int:
+    """Return how many nodes a CLUSTER SHARDS reply lists."""
+    return sum(len(_pair_up(fields)[b"nodes"]) for fields in reply)
 
 
 def _pair_up(fields: Sequence[Any]) -> dict[bytes, Any]:
@@ -201,7 +238,8 @@ def read_cluster_nodes(reply: bytes) -> Shards:
     """
     replicas: dict[str, list[str]] = {}
     masters = []
-    dead_masters = []
+    empty_masters = []
+    failed = set()
     names = {}
     for line in reply.decode().splitlines():
         node_id, location, flags, master_id, *_, link_and_slots = line.split(" ", 7)
@@ -214,14 +252,25 @@ def read_cluster_nodes(reply: bytes) -> Shards:
         hostname = extra_fields.partition(",")[0]
         names[node_id] = names_of([host, hostname], [int(port)])
         slots = link_and_slots.split()[1:]  # the first word is the state of the link
+        if "fail" in flag_list:
+            failed.add(node_id)
         if master_id != "-":
             replicas.setdefault(master_id, []).append(node_id)
         elif any(not slot.startswith("[") for slot in slots):  # a slot in brackets is only being moved
             masters.append(node_id)
-        elif "fail" in flag_list:
-            dead_masters.append(node_id)
-    shards = tuple((master_id, *replicas.get(master_id, ())) for master_id in masters)
-    return Shards(shards, dead_masters=tuple(dead_masters), names=names)
+        else:
+            empty_masters.append(node_id)
+
+    def list_shard(master_id: str) -> tuple[str, ...]:
+        return master_id, *replicas.get(master_id, ())
+
+    return Shards(
+        nodes=tuple(list_shard(master_id) for master_id in masters),
+        dead_masters=tuple(master_id for master_id in empty_masters if master_id in failed),
+        names=names,
+        failed=frozenset(failed),
+        empty=frozenset(frozenset(list_shard(master_id)) for master_id in empty_masters),
+    )
 
 
 def reported_address(host: bytes | str | None, port: int, server: Address) -> Address | None:

@@ -102,7 +102,8 @@ def test_more_replicas_than_expected_are_a_risk_only_with_the_setting_replicas()
 def test_the_fix_for_a_missing_replica_includes_how_to_remove_it(info, settings, how):
     [finding] = check_server("a:1", GOOD_INFO | info, GOOD_CONFIG, settings, replicas=2)
     assert finding.sentence == "1 of 2 replicas are connected"
-    assert finding.fix == f"start the missing replicas; if they were removed: {how}, then restart all workers and apps"
+    restart = "" if "cluster_enabled" in info else ", then restart all workers and apps"
+    assert finding.fix == f"start the missing replicas; if they were removed: {how}{restart}"
 
 
 def test_topics_that_need_more_copies_than_exist_are_one_risk():

@@ -171,6 +171,7 @@ async def test_without_permission_for_cluster_shards_the_count_comes_from_cluste
 async def test_a_new_replica_counts_for_the_partitions_of_its_master_when_it_is_in_sync(
     binary: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level(logging.INFO)
     with a_cluster(3, 1, binary=binary) as cluster:
         rich = cluster.master_of(0)
         poor = cluster.master_of(SLOTS - 1)
@@ -291,71 +292,18 @@ async def test_a_new_replica_counts_under_sentinel() -> None:
             assert await rejected(engine)
 
 
-# --- counts from topologies ---------------------------------------------------------------------------------------
-
-
-class Topologies:
-    """Replica counts from topologies. `a bc` is a master with two replicas; `c~` is not in sync yet."""
-
-    def __init__(self) -> None:
-        self.durability = Durability(Settings(), 0, "cluster")
-        self._counts = ReplicaCounts(
-            cast(Any, SimpleNamespace(service=None)), MetaKeys("rb"), Settings(), self.durability
-        )
-
-    def see(self, *shards: str, lost: str = "") -> list[int]:
-        """The count of each master after a new topology."""
-        masters = []
-        for number, shard in enumerate(shards):
-            nodes = tuple(shard.replace("~", "").replace(" ", ""))
-            spans = ((number * 100, number * 100 + 99),)
-            masters.append(Master(Address("h", number), spans, len(nodes) - 1, shard.count("~"), nodes))
-        self._counts.count(Topology(True, tuple(masters), dead_masters=tuple(lost)))
-        return [self.durability.replicas(number * 100) for number in range(len(shards))]
-
-
-def test_a_count_rises_when_a_replica_is_in_sync_and_survives_a_failover() -> None:
-    topologies = Topologies()
-    assert topologies.see("a b", "d e", "f gh") == [1, 1, 2]
-    assert topologies.see("a bc~", "d e", "f gh") == [1, 1, 2]
-    assert topologies.see("a bc", "d e", "f gh") == [2, 1, 2]
-    assert topologies.see("b c", "d e", "f h", lost="ag") == [2, 1, 2]  # as Redis 7.0 reports it
-    assert topologies.see("b", "e d", "f") == [2, 1, 2]
-    assert topologies.see("b ac", "e d", "f gh") == [2, 1, 2]
-    assert topologies.see("c ab", "e d", "f gh") == [2, 1, 2]
-
-
-def test_a_replica_that_moves_counts_for_both_masters() -> None:
-    topologies = Topologies()
-    assert topologies.see("a bcd", "e f") == [3, 1]
-    assert topologies.see("a bc", "e fd") == [3, 2]
-    assert topologies.see("a bc", "d ef") == [3, 2]
-    assert Topologies().see("a bc", "d ef") == [2, 2]  # a process that starts now
-
-
 def test_a_new_replica_is_logged_only_if_acks_all_waits_for_it(caplog: pytest.LogCaptureFixture) -> None:
-    topologies = Topologies()
-    topologies.see("a b")
-    topologies.durability.use_broker_configs({"min.insync.replicas": "2"})
-    topologies.see("a bc")
+    durability = Durability(Settings(), 0)
+    storage = SimpleNamespace(service=None, source="seen", masters=SimpleNamespace())
+    counts = ReplicaCounts(cast(Any, storage), MetaKeys("rb"), Settings(), durability)
+
+    def see(replicas: int) -> None:
+        counts.count(Topology(cluster=False, masters=(Master(Address("h", 1), ((0, 0),), replicas),)))
+
+    see(1)
+    durability.use_broker_configs({"min.insync.replicas": "2"})
+    see(2)
     assert not caplog.text
-    topologies.durability.use_broker_configs({})
-    topologies.see("a bcd")
+    durability.use_broker_configs({})
+    see(3)
     assert "acks=all now waits for 4 copies" in caplog.text
-
-
-def test_all_replicas_of_a_new_master_count() -> None:
-    topologies = Topologies()
-    assert topologies.see("a b~") == [1]
-    assert topologies.see("a b", "c d~") == [1, 1]
-
-
-def test_lost_masters_count_as_replicas_where_there_are_fewest() -> None:
-    assert Topologies().see("a", "c d", "e f", lost="b") == [1, 1, 1]
-    assert Topologies().see("a b", "c d", "e f", lost="ghi") == [2, 2, 2]
-    assert Topologies().see("a b", "c d", "e f", lost="g") == [1, 1, 1]  # it is unknown which master it will follow
-    assert Topologies().see("a bc", "d", "e f", lost="gh") == [2, 1, 1]
-    assert Topologies().see("a", lost="b") == [1]
-    topologies = Topologies()
-    assert topologies.see("a b", "c") == [1, 0]
-    assert topologies.see("a b", "c", lost="d") == [1, 0]  # a new master that died before it had slots

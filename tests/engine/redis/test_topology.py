@@ -51,7 +51,9 @@ def test_cluster_shards_reports_replicas_and_dead_masters() -> None:
     assert read_cluster_shards([]) == Shards()
     names = {node: ((b"h%b" % node.encode(), b"1"),) for node in "abcd"}
     full = [shard([0, 5], node(b"a"), node(b"b", b"fail")), shard([6, 9], node(b"c"), node(b"d", b"loading"))]
-    assert read_cluster_shards(full) == Shards((("a", "b"), ("c", "d")), frozenset("d"), names=names)
+    assert read_cluster_shards(full) == Shards(
+        (("a", "b"), ("c", "d")), frozenset("d"), names=names, failed=frozenset("b")
+    )
     alone = [shard([], node(b"e", b"fail")), shard([], node(b"f"))]  # f is a new master that has no slots yet
     assert read_cluster_shards(full + alone).dead_masters == ("e",)
 
@@ -76,9 +78,15 @@ def test_cluster_nodes_reports_unreachable_replicas() -> None:
     names = dict.fromkeys("abcdef", ((b"127.0.0.1", b"1"),))
     full = (of_b + a + b + of_a).encode()
     cut = (a + b + of_b + others).encode()
-    assert read_cluster_nodes(full) == Shards((("a", "c"), ("b", "d")), names={node: names[node] for node in "abcd"})
+    assert read_cluster_nodes(full) == Shards(
+        (("a", "c"), ("b", "d")), names={node: names[node] for node in "abcd"}, failed=frozenset("c")
+    )
     assert read_cluster_nodes(cut) == Shards(
-        (("a",), ("b", "d")), dead_masters=("e",), names={node: names[node] for node in "abdef"}
+        (("a",), ("b", "d")),
+        dead_masters=("e",),
+        names={node: names[node] for node in "abdef"},
+        failed=frozenset("e"),
+        empty=frozenset(map(frozenset, "ef")),
     )
 
 

@@ -9,13 +9,13 @@ from collections.abc import Callable
 from redbroker.base.errors import KafkaError
 from redbroker.engine.idleness import Idleness
 from redbroker.engine.redis.connection import Connection
-from redbroker.engine.redis.discovery import discover
+from redbroker.engine.redis.discovery import ask_node, discover
 from redbroker.engine.redis.in_sync_pipeline import InSyncPipeline
+from redbroker.engine.redis.routing.new_replicas import mark_loading_replicas
 from redbroker.engine.redis.routing.node import Node
 from redbroker.engine.redis.routing.route_table import RouteTable
 from redbroker.engine.redis.target import Target
 from redbroker.engine.redis.topology import Topology
-from redbroker.engine.slots import SLOTS
 from redbroker.engine.storage import Address
 
 REFRESH_INTERVAL_S = 0.2
@@ -44,6 +44,8 @@ class Masters:
         """Whether more than one master serves slots."""
         self.unnamed_reason = ""
         """Why acks=all counts every replication client as a replica. Empty: replicas are recognized by name."""
+        self.replica_counts: dict[Address, int] = {}
+        """How many replicas each master has, with the missing ones. Empty unless a Redis Cluster decides that."""
         self.refresh_task: asyncio.Task[None] | None = None
         self._target = target
         self._routes = routes
@@ -129,8 +131,8 @@ class Masters:
         self._begun_count += 1
         number = self._begun_count
         try:
-            topology = await discover(self._target, list(self.nodes))
-            if number > self._applied_number:
+            topology = await self._read_topology()
+            if topology is not None and number > self._applied_number:
                 self._applied_number = number
                 self.apply(topology)
             self._last_refresh_error = ""
@@ -143,6 +145,23 @@ class Masters:
         except Exception:
             log.exception("The masters of Redis cannot be determined")
 
+    async def _read_topology(self) -> Topology | None:
+        """Return what the servers report, or None if it cannot be believed. Raises `KafkaError`.
+
+        A single server can become a cluster, and a cluster of one master a single server. Only that master is believed
+        in this: any other address may lead to a server without its data.
+        """
+        topology = await discover(self._target, list(self.nodes))
+        known = self.topology
+        if topology.cluster != known.cluster:
+            if len(known.masters) > 1 or known.quorum is not None:
+                return None
+            try:
+                topology = await ask_node(known.masters[0].address, self._target.access)
+            except OSError:
+                return None
+        return await mark_loading_replicas(topology, known, self._target.access)
+
     # --- using a topology ----------------------------------------------------------------------------------------
 
     def apply(self, topology: Topology) -> None:
@@ -151,10 +170,10 @@ class Masters:
         A slot whose commands are being retried keeps its `RetryQueue` as its route. The callbacks of `on_refresh` are
         called, and those of `on_topology_change` if a slot has another master now.
         """
-        if topology.cluster != self.topology.cluster:
-            return  # another kind of server has this address now; commands to it will fail
         if topology.is_older_than(self.topology):
             return  # a voter that is behind would lead back to a former master
+        if topology.cluster != self.topology.cluster:
+            log.info("Redis is %s now.", "a cluster" if topology.cluster else "a single server")
         self.topology = topology
         for refresh_callback in self._refresh_callbacks:
             refresh_callback(topology)
@@ -181,8 +200,11 @@ class Masters:
         routes = self._routes
         first_node = self.ensure_node(topology.masters[0].address)
         if not routes.owners:  # a slot that no master serves needs a route, too
-            slot_count = SLOTS if topology.cluster else 1
-            routes.owners = [first_node] * slot_count
+            routes.owners = [first_node]
+        if topology.cluster:
+            routes.separate_slots()
+        else:
+            routes.set_owner(0, routes.slot_mask, first_node)
         for master in topology.masters:
             node = self.ensure_node(master.address)
             if isinstance(node.acked, InSyncPipeline):

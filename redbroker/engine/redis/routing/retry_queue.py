@@ -27,9 +27,6 @@ class RouteOwner(Protocol):
     def restore_route(self, routes: list[Any], slot: int) -> None:
         """Replace the slot's queue by the pipeline to its master."""
 
-    def fail_without_master(self, command: Command) -> None:
-        """Fail a command that no master has accepted."""
-
 
 class RetryQueue:
     """Keeps the commands of one hash slot in order while some of them must be sent again.
@@ -40,13 +37,14 @@ class RetryQueue:
     """
 
     def __init__(self, route_table: RouteOwner, routes: list[Any], slot: int, commands_max: int) -> None:
+        self.slots = range(slot, slot + 1)
+        """Where it stands in `routes`. That is everywhere if a single server has just become a cluster."""
         self._route_table = route_table
         self._routes = routes
-        self._slot = slot
         self._commands_max = commands_max
         self._retried_commands: list[Command] = []
         self._new_commands: list[Command] = []
-        self._failed_keys: set[bytes] = set()
+        self._failure_by_key: dict[bytes | None, str] = {}
         self._awaited_pipelines: set[Pipeline] = set()
         # How many events must still happen before the commands are sent: replies to PING, and ends of delays. The first
         # event is the end of this event loop iteration.
@@ -76,9 +74,9 @@ class RetryQueue:
         """Queue a command whose connection was lost before the reply."""
         self._retried_commands.append(command)
 
-    def fail_later(self, pipeline: Pipeline, key: bytes) -> None:
-        """Note that a script with this first key has failed for good, so that the later ones fail, too."""
-        self._failed_keys.add(key)
+    def fail_later(self, pipeline: Pipeline, key: bytes, failure: str) -> None:
+        """Note that a script with this first key has failed for good, so that later ones fail with the same message."""
+        self._failure_by_key[key] = failure
         self._await_replies(pipeline, delay_s=0.0)
 
     def _await_replies(self, pipeline: Pipeline, delay_s: float) -> None:
@@ -104,10 +102,11 @@ class RetryQueue:
         """
         self._awaited_count -= 1
         if self._awaited_count == 0:
-            self._route_table.restore_route(self._routes, self._slot)
+            for slot in self.slots:
+                self._route_table.restore_route(self._routes, slot)
             for command in (*self._retried_commands, *self._new_commands):
-                if command.ordered_by in self._failed_keys:
-                    self._route_table.fail_without_master(command)
+                if failure := self._failure_by_key.get(command.ordered_by):
+                    command.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER, failure)
                 elif not command.done():
                     self._route_table.route(command)
 

@@ -12,6 +12,7 @@ from redbroker.engine.redis.command import Command
 from redbroker.engine.redis.pipeline import Pipeline
 from redbroker.engine.redis.routing.node import Node
 from redbroker.engine.redis.routing.retry_queue import RetryQueue
+from redbroker.engine.slots import SLOTS
 from redbroker.settings.config import Settings
 
 ATTEMPTS_MIN = 5
@@ -33,9 +34,14 @@ class Refusal(NamedTuple):
 
 
 class RouteTable:
-    """The master and the two routes of each hash slot. Without a cluster there is only slot 0."""
+    """The master and the two routes of each hash slot.
+
+    For a single server, each list has one item, which all slots share. So all its commands stay in order.
+    """
 
     def __init__(self, settings: Settings, *, has_voters: bool) -> None:
+        self.slot_mask = 0
+        """`slot & slot_mask` is the index of a slot in the lists."""
         self.owners: list[Node] = []
         """The master of each slot."""
         self.direct: list[Route] = []
@@ -45,9 +51,26 @@ class RouteTable:
         self.refusal: Refusal | None = None
         """If it is set, it receives all new commands."""
         self._settings = settings
-        self._has_voters = has_voters
+        tool = "redbroker cluster status" if has_voters else "redbroker doctor"
+        self._no_master = f"Redis is moving slots or failing over; try again. If this lasts, {tool} shows the cause."
         self._loop = asyncio.get_running_loop()
         self._slot_by_master: dict[str, int] = {}  # computed from `owners`; empty after they have changed
+
+    def separate_slots(self) -> None:
+        """Give each slot its own item in the lists, unless it has one. All keep the master and routes they shared."""
+        if self.slot_mask:
+            return
+        for route in (*self.direct, *self.acked):
+            if isinstance(route, RetryQueue):
+                route.slots = range(SLOTS)
+        self.slot_mask = SLOTS - 1
+        self.owners *= SLOTS
+        self.direct *= SLOTS
+        self.acked *= SLOTS
+
+    def get_owner(self, slot: int) -> Node:
+        """Return the master of a slot."""
+        return self.owners[slot & self.slot_mask]
 
     def get_slot_by_master(self) -> dict[str, int]:
         """Return one slot of each master, by the master's address."""
@@ -75,9 +98,13 @@ class RouteTable:
         """Return `acked` for a script that waits for replicas, and `direct` for any other command."""
         return self.acked if isinstance(command, AckedCommand) and command.waits else self.direct
 
+    def get_route(self, command: Command) -> Route:
+        """Return where a command would go now."""
+        return self.select_routes(command)[command.slot & self.slot_mask]
+
     def route(self, command: Command) -> None:
         """Submit a command to the node that serves its slot now."""
-        self.select_routes(command)[command.slot].submit(command)
+        self.get_route(command).submit(command)
 
     def restore_route(self, routes: list[Route], slot: int) -> None:
         """Replace the slot's `RetryQueue` in `routes` by the pipeline to its master."""
@@ -86,51 +113,48 @@ class RouteTable:
 
     # --- sending again -------------------------------------------------------------------------------------------
 
-    def retry(self, pipeline: Pipeline, command: Command, delay_s: float = 0.0) -> None:
+    def retry(self, pipeline: Pipeline, command: Command, delay_s: float = 0.0, *, failure: str = "") -> None:
         """Send a command again, in order, after `pipeline` has the replies to all commands sent before.
 
-        If its retries have ended, it fails instead, and so do later scripts with the same first key.
+        If its retries have ended, it fails instead, and so do later scripts with the same first key. `failure` is the
+        message of their error, if the cause is known.
         """
-        may_retry = self.admit_retry(command)
+        failure = failure or self._no_master
+        may_retry = self.admit_retry(command, failure)
         if not may_retry and command.ordered_by is None:
             return
-        routes = self.select_routes(command)
-        queue = routes[command.slot]
+        queue = self.get_route(command)
         if not isinstance(queue, RetryQueue):
-            queue = RetryQueue(self, routes, command.slot, self._settings.storage_pending_max)
-            routes[command.slot] = queue
+            routes = self.select_routes(command)
+            slot = command.slot & self.slot_mask
+            queue = RetryQueue(self, routes, slot, self._settings.storage_pending_max)
+            routes[slot] = queue
         if may_retry:
             queue.retry(pipeline, command, delay_s)
         elif command.ordered_by is not None:
-            queue.fail_later(pipeline, command.ordered_by)
+            queue.fail_later(pipeline, command.ordered_by, failure)
 
     def retry_unanswered(self, command: Command) -> bool:
         """Add a command of a lost connection to its slot's `RetryQueue`. Returns False if there is none."""
-        queue = self.select_routes(command)[command.slot]
+        queue = self.get_route(command)
         if not isinstance(queue, RetryQueue):
             return False
         queue.retry_unanswered(command)
         return True
 
-    def admit_retry(self, command: Command) -> bool:
+    def admit_retry(self, command: Command, failure: str) -> bool:
         """Count an attempt, and return whether the command may be sent again.
 
-        After `ATTEMPTS_MIN` attempts and `storage_retry_ms`, fail the command and return False.
+        After `ATTEMPTS_MIN` attempts and `storage_retry_ms`, fail it with the message `failure`, and return False.
         """
         now = self._loop.time()
         if command.retry_until_s is None:
             command.retry_until_s = now + self._settings.storage_retry_ms / 1000
         command.attempts += 1
         if command.attempts > ATTEMPTS_MIN and now >= command.retry_until_s:
-            self.fail_without_master(command)
+            command.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER, failure)
             return False
         return True
-
-    def fail_without_master(self, command: Command) -> None:
-        """Fail a command that no master has accepted."""
-        tool = "redbroker cluster status" if self._has_voters else "redbroker doctor"
-        message = f"Redis is moving slots or failing over; try again. If this lasts, {tool} shows the cause."
-        command.fail(ErrorCode.NOT_LEADER_OR_FOLLOWER, message)
 
     def close(self) -> None:
         """Fail the commands in all retry queues."""

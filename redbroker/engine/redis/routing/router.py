@@ -118,6 +118,8 @@ class CommandRouter:
         elif code == UNSETTLED:
             self.epochs.confirm_soon(error_message)
             self.routes.retry(pipeline, command, RETRY_DELAY_S)
+        elif code == "TRYAGAIN" and self.masters.topology.is_redis_cluster:
+            self._retry_in_open_slot(pipeline, command)
         elif code in TRANSIENT:
             self.masters.refresh_soon()
             self._retry_with_backoff(pipeline, command)
@@ -126,9 +128,26 @@ class CommandRouter:
         else:
             self._fail(pipeline, command, code, error_message)
 
-    def _retry_with_backoff(self, pipeline: Pipeline, command: Command) -> None:
+    def _retry_with_backoff(self, pipeline: Pipeline, command: Command, failure: str = "") -> None:
         doublings = min(command.attempts, RETRY_DELAY_DOUBLINGS_MAX)
-        self.routes.retry(pipeline, command, RETRY_DELAY_S * 2**doublings)
+        self.routes.retry(pipeline, command, RETRY_DELAY_S * 2**doublings, failure=failure)
+
+    def _retry_in_open_slot(self, pipeline: Pipeline, command: Command) -> None:
+        """Send a command again whose slot is moving key by key. If its retries end, log how to end the move.
+
+        Nothing can serve such a slot safely: a key that a script misses on one master may be on the other.
+        """
+        failure = self._describe_open_slot(command.slot)
+        self._retry_with_backoff(pipeline, command, failure)
+        if command.done() and not command.cancelled():
+            self._rejections_log.add("open slot", logging.WARNING, "%s", failure)
+
+    def _describe_open_slot(self, slot: int) -> str:
+        source = self.routes.get_owner(slot).address
+        return (
+            f"Redis is moving slot {slot} key by key, and cannot serve it until that ends. If the move was"
+            f" interrupted, run `redis-cli --cluster fix {source}`. If that fails, redbroker doctor shows another way."
+        )
 
     def _handle_unknown_error(self, pipeline: Pipeline, command: Command, error_message: str) -> None:
         """Open a new connection, and send the command again while it has time. Otherwise fail it with its error.
@@ -164,19 +183,34 @@ class CommandRouter:
     def _redirect(self, pipeline: Pipeline, command: Command, error_message: str) -> None:
         """Follow MOVED, which gives a slot another master, or ASK, which sends only this command elsewhere."""
         slot, address = read_redirect(error_message, pipeline.address)
-        routes = self.routes.select_routes(command)
         # With voters, a replica that is being promoted still redirects to its former master. That is not followed.
         is_former_master = self._storage.keeps_in_sync and address not in self.masters.nodes
-        if not self._storage.cluster or address is None or is_former_master:
+        if not self.masters.topology.is_redis_cluster:
+            self.masters.refresh_soon()  # it finds the cluster, unless Sentinel or voters name the master
+            self.routes.retry(pipeline, command, RETRY_DELAY_S, failure=self._describe_new_cluster(pipeline.address))
+        elif address is None or is_former_master:
             self.masters.refresh_soon()
             self.routes.retry(pipeline, command, RETRY_DELAY_S)
         elif error_message.startswith("MOVED"):
             self.routes.set_owner(slot, slot, self.masters.ensure_node(address))
             self.masters.refresh_soon()
             self.routes.retry(pipeline, command)
-        elif isinstance(routes[slot], RetryQueue):
-            self.routes.retry(pipeline, command)  # ASK, but earlier commands of the slot wait, and must go first
-        elif self.routes.admit_retry(command):  # ASK; `admit_retry` fails the command if its retries have ended
+        else:
+            self._ask(pipeline, command, address)
+
+    def _describe_new_cluster(self, address: Address) -> str:
+        problem = f"Redis {address} has become part of a Redis Cluster"
+        if self.masters.topology.follows_address:
+            return f"{problem}, whose slots this process has not read yet. If this lasts, its log has the cause."
+        return f"{problem}. Let storage_url name the servers of that cluster, and restart this process."
+
+    def _ask(self, pipeline: Pipeline, command: Command, address: Address) -> None:
+        """Send a command to the master that imports its slot."""
+        failure = self._describe_open_slot(command.slot)
+        if isinstance(self.routes.get_route(command), RetryQueue):
+            self.routes.retry(pipeline, command, failure=failure)  # earlier commands of the slot must go first
+        elif self.routes.admit_retry(command, failure):
             node = self.masters.ensure_node(address)
-            destination = node.acked if routes is self.routes.acked else node.pipeline
+            waits_for_replicas = self.routes.select_routes(command) is self.routes.acked
+            destination = node.acked if waits_for_replicas else node.pipeline
             destination.submit_asking(command)

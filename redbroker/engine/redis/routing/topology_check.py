@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.engine.redis.discovery import CLUSTER_COMMANDS, parse_cluster_topology
+from redbroker.engine.redis.discovery import CLUSTER_COMMANDS, needs_node_list, parse_cluster_topology
 from redbroker.engine.redis.queries import ask
 from redbroker.engine.redis.replicas import parse_following_clients
+from redbroker.engine.redis.routing.new_replicas import find_new_replicas
 from redbroker.engine.storage import parse_info
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ class TopologyCheck:
         is_unchanged, reported = await asyncio.gather(
             self._are_masters_unchanged(known, reconnect=known.follows_address), self._read_slots(known)
         )
-        if not is_unchanged or reported is None or reported.epoch != known.epoch:
+        if not is_unchanged or reported is None or reported.epoch != known.epoch or find_new_replicas(reported, known):
             self._idleness.wake_soon()
             await self._masters.refresh()
             return True
@@ -129,7 +130,7 @@ class TopologyCheck:
             async with timeout(self._settings.storage_timeout_ms / 1000 / 10):
                 slots, info, shards = await connection.ask(*CLUSTER_COMMANDS)
                 nodes = None
-                if isinstance(shards, Exception):  # it may be forbidden
+                if isinstance(info, bytes) and needs_node_list(info, shards):
                     (nodes,) = await connection.ask(("CLUSTER", "NODES"))
             if any(isinstance(reply, Exception) for reply in (slots, info)) or connection.closed.is_set():
                 return None

@@ -1,17 +1,21 @@
-"""Errors in the words of a proxy: what is sent again, on which connection, and what the caller learns."""
+"""Errors of a proxy or an open slot: what is sent again, on which connection, and what the caller learns."""
 
 from __future__ import annotations
 
 import asyncio
+import re
+import subprocess
 
 import pytest
 
 from redbroker import Producer
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.engine.slots import key_slot
+from tests.support.clusters import a_cluster
 from tests.support.errors import raises_code
 from tests.support.rewriting_proxy import error, proxy_to
 from tests.support.servers import Server
-from tests.support.storages import make_script, opened
+from tests.support.storages import ONCE, keys_of, make_script, opened
 from tests.support.waiting import until
 
 COUNT = make_script("count", "return redis.call('INCR', KEYS[1])")
@@ -109,3 +113,29 @@ async def test_a_write_for_replicas_names_a_missing_wait(valkey: Server, reply: 
             await storage.run_acked(COUNT, [b"counter"], [], replicas=1, timeout_ms=60_000)
         assert raised.value.may_be_done
         assert await storage.call(b"counter", "GET", "counter") == b"1"
+
+
+@pytest.mark.slow
+@pytest.mark.needs("redis-server")
+@pytest.mark.parametrize("moved_keys", [0, 1])
+async def test_the_error_names_an_open_slot_and_a_command_after_which_sends_continue(
+    moved_keys: int, caplog: pytest.LogCaptureFixture
+) -> None:
+    slot = key_slot(b"orders:0")
+    with a_cluster(2, 0, "--cluster-node-timeout", "15000") as cluster:
+        async with Producer(cluster.url) as producer, opened(cluster.url) as storage:
+            await producer.send("orders", b"before", partition=0)
+            [target] = [node for node in cluster.nodes if node is not cluster.master_of(slot)]
+            steps = cluster.migrate_key_by_key(slot, target)
+            for _ in range(1 + moved_keys):
+                next(steps)
+            waiting = asyncio.ensure_future(producer.send("orders", b"meanwhile", partition=0))
+            await until(lambda: f"moving slot {slot} key by key" in caplog.text)
+            keys = (keys_of("orders:0")[0], b"{orders:0}absent")
+            calls = [storage.run(ONCE, keys, [number, ""]) for number in (1, 2)]
+            errors = await asyncio.gather(*calls, return_exceptions=True)
+            assert all(isinstance(error, KafkaError) and f"slot {slot} " in error.message for error in errors)
+
+            command = re.findall("`(.*)`", str(errors[0]))[0]
+            await asyncio.to_thread(subprocess.run, command.split(), check=True, capture_output=True, timeout=60)
+            assert (await waiting).offset == 1
