@@ -465,7 +465,7 @@ def test_lua_computes_no_key(path: Path) -> None:
     text = body(path)
     keys = {*re.findall(r"call\('(?!TIME|INFO)[A-Z]+',\s*(\w+)[,)]", text), *read_contract(path).get("KEYS", ())}
     longer = {key for key in keys if re.search(rf"\b{key} \.\. (?!\"'\")|(format|gsub|match|sub)\({key}\b", text)}
-    declared = "undeclared_shares(" in text or path.stem == "delayed"  # it computes a channel
+    declared = "undeclared_shares(" in text or path.stem == "delayed"  # it returns undeclared channels
     assert longer <= ({"shares"} if declared else set())
     assert not re.search(r"call\('(?!INFO)[A-Z]+',\s*(ARGV|string\.|'|\w+ \.\.)", text)
 

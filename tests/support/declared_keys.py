@@ -1,4 +1,4 @@
-"""A referee for all tests: scripts use only the keys that their call names, and these are in one slot.
+"""A referee for all tests: scripts use only the keys and channels that their call names, and these are in one slot.
 
 It sees the keys of each call, and in memory also each command of a script. On real servers, the model of a service
 (`service.py`) rejects the commands. `tests/test_house.py` finds computed keys in scripts that no test runs there.
@@ -18,7 +18,7 @@ from redbroker.engine.scripts import LUA, Script
 from redbroker.engine.slots import key_slot
 
 NAMES = {path.stem for path in LUA.glob("*.lua")}
-KEYS = {b"TIME": 0, b"INFO": 0, b"SPUBLISH": 0, b"RENAME": 2, b"UNLINK": 999, b"DEL": 999, b"EXISTS": 999}
+KEYS = {b"TIME": 0, b"INFO": 0, b"RENAME": 2, b"UNLINK": 999, b"DEL": 999, b"EXISTS": 999}
 """How many arguments of a command are keys, unless it is one."""
 SEVERAL_SLOTS = {"open_new_partitions", "read_leader_epochs", "register_appended"}
 """These have keys of several slots, as long as the server accepts that."""
@@ -52,8 +52,6 @@ def watch(patch: pytest.MonkeyPatch) -> None:
             for key in words[1 : 1 + KEYS.get(words[0], 1)]:
                 if key not in keys:
                     violations.append(f"{name} has not declared {key!r}")  # noqa: PERF401  # a generator is slower
-            if words[0] == b"SPUBLISH" and slot_of(words[1]) != slot_of(keys[0]):
-                violations.append(f"{name} publishes in another slot: {words[1]!r}")
         return call(server, *words)
 
     def watched_prefix(storage: RedisStorage, script: Script, names: tuple[bytes, ...], arguments: int) -> Any:

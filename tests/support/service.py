@@ -37,7 +37,7 @@ HIDDEN = re.compile(rb"(?m)^(master_|second_repl|slave|connected_slaves|run_id|m
 GUARD = b"""
 local function guarded(KEYS, run, name, ...)
   local words, problem = {...}, name == 'INFO' and 'ERR This Redis command is not allowed from script'
-  local keys = ({TIME = 0, INFO = 0, SPUBLISH = 0, RENAME = 2, UNLINK = #words, DEL = #words, EXISTS = #words})[name]
+  local keys = ({TIME = 0, INFO = 0, RENAME = 2, UNLINK = #words, DEL = #words, EXISTS = #words})[name]
   for i = 1, keys or 1 do
     local declared = false
     for _, key in ipairs(KEYS) do declared = declared or key == words[i] end

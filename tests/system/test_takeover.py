@@ -23,8 +23,8 @@ from redbroker.engine.redis.permissions import format_acl_rules
 from redbroker.engine.slots import key_slot
 from redbroker.machines.presence import GRACE_S
 from tests.support.closing_proxy import ClosingProxy
-from tests.support.clusters import Cluster, a_sentinel
-from tests.support.servers import Server, free_port, wait_until
+from tests.support.clusters import Cluster, a_cluster, a_sentinel
+from tests.support.servers import Server, free_port, redis_binary, wait_until
 from tests.support.worker_process import WorkerProcess
 
 pytestmark = pytest.mark.slow
@@ -292,6 +292,35 @@ def test_a_failover_in_a_cluster_costs_nothing(cluster: Cluster, create_service:
     cluster.failover(key_slot(b"{g:shipping}"))
     service.assert_nothing_lost()
     service.assert_replaced(process)
+
+
+def move_groups(cluster: Cluster, *, is_atomic: bool) -> None:
+    """Move the slots of the queue's group and of a handler's group to the other one of two masters."""
+    for slot in (key_slot(b"{g:exports}"), key_slot(b"{g:shipping}")):
+        [target] = [node for node in cluster.nodes if node is not cluster.master_of(slot)]
+        if is_atomic:
+            cluster.migrate_atomically(slot, target)
+        else:
+            for _ in cluster.migrate_key_by_key(slot, target):
+                time.sleep(0.3)  # in all, the slot is open for longer than the grace period
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_atomic", [True, False])
+def test_a_move_of_slots_costs_nothing_and_hides_no_death(create_service: StartService, is_atomic: bool) -> None:
+    binary = None if is_atomic else redis_binary()
+    with a_cluster(2, 0, "--cluster-node-timeout", "60000", binary=binary) as cluster:
+        service = create_service(cluster.url)
+        process = service.start(2)
+        move_groups(cluster, is_atomic=is_atomic)
+        service.assert_nothing_lost()
+        with stopped(process):
+            move_groups(cluster, is_atomic=is_atomic)
+            move_groups(cluster, is_atomic=is_atomic)
+        service.assert_nothing_lost()
+        move_groups(cluster, is_atomic=is_atomic)
+        time.sleep(1)  # until its first check at the new master, only its timeouts apply
+        service.assert_replaced(process)
 
 
 @pytest.mark.long

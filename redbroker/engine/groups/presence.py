@@ -27,19 +27,33 @@ log = logging.getLogger(__name__)
 
 LAST_CALLS_S = 0.5
 """How long a process that stops waits until the entries of its members are deleted."""
+SUBSCRIBER = "="
+"""The beginning of a holder that subscribes in Redis."""
 
 
 def create_holder(*, is_subscriber: bool) -> str:
     """Return a new name for a connection: one that subscribes in Redis, or one of a client to a worker."""
-    kind = "=" if is_subscriber else "+"
+    kind = SUBSCRIBER if is_subscriber else "+"
     return kind + secrets.token_hex(6)
 
 
 class Probe(NamedTuple):
-    """The era of a group, and members that may be absent. The era is empty if the caller's connection is closed."""
+    """The era of a group, and members that may be absent. The era is empty if the caller's connection is closed.
+
+    `next_ids` are the members whose connections the next probe should test.
+    """
 
     era: str
     suspect_ids: tuple[str, ...] = ()
+    next_ids: tuple[str, ...] = ()
+
+
+def _decode_ids(member_ids: Sequence[bytes]) -> tuple[str, ...]:
+    return tuple(map(bytes.decode, member_ids))
+
+
+def _format_channel(keys: GroupKeys, member_id: str) -> bytes:
+    return b"%b:%b" % (keys.presence, member_id.encode())
 
 
 class Presence:
@@ -66,33 +80,39 @@ class Presence:
 
     def get_channel(self, group: str, member_id: str) -> bytes:
         """Return the channel to which a member on Redis subscribes."""
-        return b"%b:%b" % (GroupKeys(self._shares.prefix, group).presence, member_id.encode())
+        return _format_channel(GroupKeys(self._shares.prefix, group), member_id)
 
     async def check(self, group: str, member_id: str, holder: str, suspect_ids: Sequence[str]) -> Sighting:
         """Store that a member is present with the connection `holder`, and return which others are absent."""
         reply = await self._run("check", group, member_id=member_id, holder=holder, other_ids=suspect_ids)
-        is_present, has_peers, group_epoch, era, *absent_ids = reply
+        is_present, has_peers, group_epoch, era, absent_ids, untested_ids = reply
+        if untested_ids:
+            absent_ids += await self._run("test", group, era=era.decode(), other_ids=_decode_ids(untested_ids))
         return Sighting(
             is_present=bool(is_present),
             has_peers=bool(has_peers),
             group_epoch=group_epoch,
             era=era.decode(),
-            absent_ids=tuple(absent_id.decode() for absent_id in absent_ids),
+            absent_ids=_decode_ids(absent_ids),
         )
 
-    async def probe(self, group: str, member_id: str, holder: str, member_count: int) -> Probe:
+    async def probe(
+        self, group: str, member_id: str, holder: str, member_count: int, other_ids: Sequence[str]
+    ) -> Probe:
         """Look at a group for the `member_count` members of the connection `holder`, and store nothing.
 
-        `member_id` is one of these members.
+        `member_id` is one of these members. `other_ids` are the `next_ids` of their last probe.
         """
-        reply = await self._run("probe", group, member_id=member_id, holder=holder, member_count=member_count)
-        era, *suspect_ids = reply
-        return Probe(era.decode(), tuple(suspect_id.decode() for suspect_id in suspect_ids[:SUSPECTS_MAX]))
+        reply = await self._run(
+            "probe", group, member_id=member_id, holder=holder, member_count=member_count, other_ids=other_ids
+        )
+        era, suspect_ids, next_ids = reply
+        return Probe(era.decode(), _decode_ids(suspect_ids[:SUSPECTS_MAX]), _decode_ids(next_ids))
 
     async def remove_gone(self, group: str, era: str, member_ids: Sequence[str]) -> None:
         """Let the sessions, permits and locks of these members expire now, if they are still absent in this era."""
         reply = await self._run("expire", group, era=era, other_ids=member_ids)
-        gone_ids = tuple(gone_id.decode() for gone_id in reply)
+        gone_ids = _decode_ids(reply)
         if not gone_ids:
             return
         await self._expire_members(group, gone_ids)
@@ -137,9 +157,10 @@ class Presence:
     ) -> Awaitable[Any]:
         """Run one action of presence.lua."""
         keys = GroupKeys(self._shares.prefix, group)
-        script_keys = (keys.presence, keys.head, keys.sessions, keys.beats, keys.limits)
-        channels = self.get_channel(group, member_id="")
-        args = (action, channels, member_id, holder, era, int(self._is_embedded), member_count, *other_ids)
+        named_ids = (member_id, *other_ids) if holder.startswith(SUBSCRIBER) else other_ids
+        channels = [_format_channel(keys, named_id) for named_id in named_ids]
+        script_keys = (keys.presence, keys.head, keys.sessions, keys.beats, keys.limits, *channels)
+        args = (action, member_id, holder, era, int(self._is_embedded), member_count, *named_ids)
         return self._groups.run(group, "presence", script_keys, args)
 
     async def close(self) -> None:

@@ -15,5 +15,4 @@ if not due_ms then
 end
 redis.call('ZADD', delayed, string.format('%.0f', math.min(tonumber(due_ms), clock())), id .. unique_key)
 redis.call('HSET', delayed_batches, id, batch)
-announce_delayed(shares)
-return 1
+return announce_delayed(shares, 1)

@@ -12,7 +12,7 @@
 --
 -- `until_start` has ids, separated by spaces. These records take their key over from one that a member has begun.
 --
--- KEYS     state shares held delayed delayed_batches unique
+-- KEYS     state shares held delayed delayed_batches unique free
 -- ARGV     topic_id group ended_id until_start
 -- REST     id due_ms delay_ms unique_key batch
 -- RETURNS  id...
@@ -119,5 +119,5 @@ if #keys_and_entries > 0 then
   delete_free_keys(SAMPLES * math.floor(#keys_and_entries / 2))
 end
 local first_member = redis.call('ZRANGE', delayed, 0, 0)[1]
-if new_members[string.sub(first_member, 1, ID)] then announce_delayed(shares) end
+if new_members[string.sub(first_member, 1, ID)] then return announce_delayed(shares, ids, free) end
 return ids

@@ -21,5 +21,4 @@ redis.call('HDEL', sets, id .. ':final')
 if redis.call('HEXISTS', delayed_batches, id) == 1 then return 1 end -- no sender may replace a job by using its id
 redis.call('HSETNX', unique, lookup_key, id .. ' -1')
 store_delayed(delayed, delayed_batches, id, lookup_key, string.format('%.0f', now), batch)
-announce_delayed(shares)
-return 1
+return announce_delayed(shares, 1)

@@ -3,47 +3,55 @@
 -- The hash `presence` has the era of the group in the field "", as "<run id of the server>:<time>". Each member that
 -- has been seen present has "<era> <holder> <time>", from its last check. The holder is one of
 --
---   =<token>    a connection to this server, which has subscribed to the channel "<channels><member id>"
+--   =<token>    a connection to this server, which has subscribed to the channel "<presence>:<member id>"
 --   +<token>    a connection to a worker
 --   -           a connection to a worker, which the client has closed
 --
--- `action` is one of
+-- A call can test only the subscribers that it names: the last keys are the channels of the `named_id`s. So a call that
+-- takes a sample returns the subscribers in it, for the next call. `action` is one of
 --
 --   check     The member is present with `holder`, which is empty if it has no connection. The reply has: is_present,
---             has_peers, the epoch of the group, the era, and the absent members. It looks at the `other_id`s and at a
---             random sample, so a call costs the same in a large group, where more members check
+--             has_peers, the epoch of the group, the era, the absent members, and the untested ones. It looks at the
+--             `named_id`s and at a random sample, so a call costs the same in a large group, where more members check
+--   test      Returns the `named_id`s that are absent in `known_era`
 --   probe     Shows the `member_count` members of the connection `holder` whether they need a check. It looks at as
 --             many entries as their checks would, but tests each connection once, and writes nothing. The reply has
---             the era, which is empty if `holder` has closed, and the members that may be absent
---   expire    Ends the sessions and permits of the `other_id`s that are still absent in `known_era`, and returns their
+--             the era, which is empty if `holder` has closed, the members that may be absent, and those to name next
+--   expire    Ends the sessions and permits of the `named_id`s that are still absent in `known_era`, and returns their
 --             ids. Their entries stay until the caller has done the rest, so another one can repeat it
 --   close     The client has closed the connection `holder`
 --   forget    Deletes the entry of the member
 --
 -- KEYS     presence head sessions beats limits
--- ARGV     action channels member_id holder known_era is_embedded:int member_count:int
--- REST     other_id
+-- ARGV     action member_id holder known_era is_embedded:int member_count:int
+-- REST     named_id
 -- RETURNS  value...
 -- USES     clock allow_when_full
 
 local ERA, SUBSCRIBER, CLOSED = '', '=', '-'
 local SAMPLE_SIZE = 8
 local FORGOTTEN_MS = 120000 -- an entry without a session and without a check for so long is deleted
-local NOT_PRESENT = {0, 0, 0, ''}
+local NOT_PRESENT = {0, 0, 0, '', {}, {}}
+
+local channels = {} -- by member id
+for i = REST, #ARGV do
+  channels[ARGV[i]] = KEYS[#KEYS - #ARGV + i]
+end
 
 -- Returns the era, the holder and the time in an entry; nil for any other value.
 local function split_entry(entry)
   return string.match(entry or '', '^(%S+) (%S+) (%d+)')
 end
 
--- Returns random fields of the hash with their values. One of them can be `ERA`.
+-- Returns random fields of the hash with their values, and whether there are no others. One of them can be `ERA`.
 local function sample_entries()
-  local sample = redis.call('HRANDFIELD', presence, SAMPLE_SIZE * member_count, 'WITHVALUES')
+  local size = SAMPLE_SIZE * member_count
+  local sample = redis.call('HRANDFIELD', presence, size, 'WITHVALUES')
   local entries = {}
   for i = 1, #sample, 2 do
     entries[sample[i]] = sample[i + 1]
   end
-  return entries
+  return entries, #sample < 2 * size
 end
 
 -- Returns the era, the holder and the time of a member's entry; nil if it has none.
@@ -57,11 +65,13 @@ local function delete_entry(id)
   if redis.call('HLEN', presence) == 1 then redis.call('HDEL', presence, ERA) end
 end
 
+local function is_subscriber(entry_holder) return string.sub(entry_holder, 1, 1) == SUBSCRIBER end
+
 -- Returns whether the connection of a member has closed. Not every Redis user may run PUBSUB, so this counts the
 -- subscribers with an empty message.
 local function has_closed(id, entry_holder)
-  if string.sub(entry_holder, 1, 1) ~= SUBSCRIBER then return entry_holder == CLOSED end
-  local channel = channels .. id
+  if not is_subscriber(entry_holder) then return entry_holder == CLOSED end
+  local channel = channels[id]
   return redis.call('SPUBLISH', channel, '') == 0
 end
 
@@ -113,7 +123,8 @@ local function check()
   redis.call('HSET', presence, member_id, string.format('%s %s %.0f', era, holder, now))
 
   local has_peers = redis.call('HLEN', presence) > 2 or redis.call('HLEN', sessions) > 1
-  local reply = {1, has_peers and 1 or 0, tonumber(redis.call('HGET', head, 'epoch') or 0), era}
+  local absent_ids = {}
+  local untested_ids = {}
   local entries = sample_entries()
   local other_ids = {unpack(ARGV, REST)}
   for id in pairs(entries) do
@@ -123,31 +134,61 @@ local function check()
   for _, id in ipairs(other_ids) do
     if not is_done[id] then
       local entry = entries[id] or redis.call('HGET', presence, id)
-      if is_absent(id, entry, era) then
-        reply[#reply + 1] = id
+      local entry_era, entry_holder = split_entry(entry)
+      if entry_era == era and is_subscriber(entry_holder) and not channels[id] then
+        untested_ids[#untested_ids + 1] = id
+      elseif is_absent(id, entry, era) then
+        absent_ids[#absent_ids + 1] = id
       else
         delete_if_old(id, entry, now)
       end
     end
     is_done[id] = true
   end
-  return reply
+  local group_epoch = tonumber(redis.call('HGET', head, 'epoch') or 0)
+  return {1, has_peers and 1 or 0, group_epoch, era, absent_ids, untested_ids}
+end
+
+local function list_absent()
+  local absent_ids = {}
+  for i = REST, #ARGV do
+    local id = ARGV[i]
+    if is_absent(id, redis.call('HGET', presence, id), known_era) then absent_ids[#absent_ids + 1] = id end
+  end
+  return absent_ids
+end
+
+-- Returns, by holder, whether the connections of the named members have closed. Adds the closed ones to `entries`.
+local function test_named(entries)
+  local is_closed = {[holder] = false, [CLOSED] = true}
+  for id in pairs(channels) do
+    local is_gone = id ~= member_id and has_closed(id, SUBSCRIBER)
+    if is_gone then entries[id] = redis.call('HGET', presence, id) end
+    local _, entry_holder = split_entry(entries[id])
+    if entry_holder then is_closed[entry_holder] = is_gone end
+  end
+  return is_closed
 end
 
 local function probe()
-  if has_closed(member_id, holder) then return {''} end
-  local entries = sample_entries()
+  if has_closed(member_id, holder) then return {'', {}, {}} end
+  local entries, is_whole = sample_entries()
   local era = entries[ERA] or redis.call('HGET', presence, ERA) or ''
-  local reply = {era}
-  local is_closed = {[holder] = false} -- by holder
+  local is_closed = test_named(entries)
+  local suspect_ids = {}
+  local next_ids = {}
+  local is_next = {[holder] = true} -- by holder
   for id, entry in pairs(entries) do
     local entry_era, entry_holder = split_entry(entry)
     if entry_era == era then
-      if is_closed[entry_holder] == nil then is_closed[entry_holder] = has_closed(id, entry_holder) end
-      if is_closed[entry_holder] then reply[#reply + 1] = id end
+      local has_channel = is_subscriber(entry_holder)
+      local is_new = is_whole and has_channel and is_closed[entry_holder] == nil -- it need not wait for the next probe
+      if is_new or is_closed[entry_holder] then suspect_ids[#suspect_ids + 1] = id end
+      if has_channel and not is_next[entry_holder] then next_ids[#next_ids + 1] = id end
+      is_next[entry_holder] = true
     end
   end
-  return reply
+  return {era, suspect_ids, next_ids}
 end
 
 -- Deletes the line of a member among the holders of permits: see take_permits.lua.
@@ -162,20 +203,17 @@ local function drop_permits(id)
 end
 
 local function expire_absent()
-  local gone_ids = {}
-  if read_era(read_run_id()) ~= known_era then return gone_ids end
-  for i = REST, #ARGV do
-    local id = ARGV[i]
-    if is_absent(id, redis.call('HGET', presence, id), known_era) then
-      gone_ids[#gone_ids + 1] = id
-      redis.call('ZADD', beats, 'XX', clock() - 0.5, id) -- with a fraction, expired_members.lua does not renew it
-      drop_permits(id)
-    end
+  if read_era(read_run_id()) ~= known_era then return {} end
+  local gone_ids = list_absent()
+  for _, id in ipairs(gone_ids) do
+    redis.call('ZADD', beats, 'XX', clock() - 0.5, id) -- with a fraction, expired_members.lua does not renew it
+    drop_permits(id)
   end
   return gone_ids
 end
 
 if action == 'probe' then return probe() end
+if action == 'test' then return list_absent() end
 allow_when_full(head) -- the work of a dead member must continue, so that it leaves Redis
 if action == 'check' then return check() end
 if action == 'expire' then return expire_absent() end

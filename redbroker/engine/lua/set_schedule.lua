@@ -47,6 +47,6 @@ if group ~= '' then
 end
 if batch ~= '' then
   store_delayed(delayed, delayed_batches, id, unique_key, clock(), batch)
-  announce_delayed(shares)
+  return announce_delayed(shares, 1)
 end
 return 1

@@ -207,7 +207,7 @@ class Delayed:
         share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, partition), group)
         await check_writable(self._pressure, topic, keys)
         script_keys = keys.state, keys.shares, share_keys.held, keys.delayed, keys.delayed_batches, keys.unique
-        stored_ids: list[bytes] = await self._write(topic, "delay", script_keys, args)
+        stored_ids: list[bytes] = await self._write(topic, "delay", (*script_keys, share_keys.free), args)
         return [stored_id.decode() for stored_id in stored_ids]
 
     async def cancel(

@@ -11,6 +11,7 @@ during an acquisition, and the member does not know what it has locked. `lua/lib
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
@@ -510,6 +511,10 @@ class Shares:
         reply, acked = await self.storage.run_acked(
             script(operation), keys, args, replicas=replicas, timeout_ms=self.timeout_ms
         )
+        if isinstance(reply, list) and reply[:1] == [b"unannounced"]:  # see lua/lib/delayed.lua
+            _, channels, reply = reply
+            with contextlib.suppress(KafkaError):  # members also ask every few seconds
+                await self.storage.run(script("wake_members"), tuple(channels), ())
         if acked < replicas:
             raise KafkaError(
                 ErrorCode.REQUEST_TIMED_OUT,

@@ -125,7 +125,19 @@ local function remove_due(delayed, delayed_batches, unique, members, offsets, no
   keep_ids(delayed, ids, now)
 end
 
--- Wakes the members of all share groups, because a record is due earlier than they expect.
-local function announce_delayed(shares)
-  for _, group in ipairs(redis.call('HKEYS', shares)) do announce_free(shares .. ':' .. group .. ':free') end
+-- Wakes the members of all share groups, because a record is due earlier than they expect, and returns `reply`.
+--
+-- Only Redis knows the groups, and a call names at most the channel `free` of one. If there are others, their channels
+-- are returned with the reply, and `Shares.write` passes them to wake_members.lua.
+local function announce_delayed(shares, reply, free)
+  local undeclared = {}
+  for _, group in ipairs(redis.call('HKEYS', shares)) do
+    local channel = shares .. ':' .. group .. ':free'
+    if channel == free then
+      announce_free(free)
+    else
+      undeclared[#undeclared + 1] = channel
+    end
+  end
+  return #undeclared > 0 and {'unannounced', undeclared, reply} or reply
 end

@@ -1,7 +1,7 @@
 """Keeps the members of this process present on Redis: each subscribes to a channel in the slot of its group.
 
 There is one connection per master, only for this. It receives too little for Redis to close it for a full output
-buffer. This process never closes it for a timeout either: that would make it look dead.
+buffer. This process never closes it for a timeout either, or because one slot has moved: it would look dead.
 
 A check seldom finds anything new. So the members of a group first share a probe, which only reads. If it shows the era
 of a member's last check and no closed connection, the result of that check still holds.
@@ -13,6 +13,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
+from weakref import WeakValueDictionary
 
 import hiredis
 
@@ -41,32 +42,67 @@ RENEW_S = 30.0
 NO_HOLDER = ""
 
 
+class Holder:
+    """What the subscriptions of one group on one connection share. They end together, also when their slot moves."""
+
+    def __init__(self) -> None:
+        self.name = create_holder(is_subscriber=True)
+        self.ended = asyncio.Event()
+        self.next_ids: tuple[str, ...] = ()  # from the last probe
+
+
 class PresenceConnection(Connection):
     """A connection that drops the messages with which checks count the subscribers."""
 
     def __init__(self, owner: Owner, pending_max: int) -> None:
         super().__init__(owner, pending_max)
-        self.holder = create_holder(is_subscriber=True)
+        self.holder_by_channel: dict[bytes, Holder] = {}
+        self._holder_by_group: WeakValueDictionary[str, Holder] = WeakValueDictionary()
+
+    def add_channel(self, group: str, channel: bytes) -> Holder:
+        """Note a subscription that Redis has confirmed, and return its holder."""
+        holder = self._holder_by_group.get(group)
+        if holder is None or holder.ended.is_set():
+            holder = Holder()
+            self._holder_by_group[group] = holder
+        self.holder_by_channel[channel] = holder
+        return holder
+
+    async def unsubscribe(self, channel: bytes) -> None:
+        """End a subscription, unless Redis has done so."""
+        if self.holder_by_channel.pop(channel, None):
+            await self.ask(("SUNSUBSCRIBE", channel))
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        """End all subscriptions."""
+        super().connection_lost(exc)
+        for holder in self.holder_by_channel.values():
+            holder.ended.set()
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Pass each reply to the oldest pending command. Close the connection if Redis has ended a subscription."""
+        """Pass each reply to the oldest pending command, and end the subscriptions whose slot has moved."""
         try:
             self._reader.feed(self._buffer, 0, nbytes)  # type: ignore[arg-type]
             while (reply := self._reader.gets()) is not False:
-                if isinstance(reply, list) and reply[0] in (b"smessage", b"message"):
+                kind = reply[0] if isinstance(reply, list) else None
+                if kind in (b"smessage", b"message"):
+                    continue
+                if kind == b"sunsubscribe" and reply[1] in self.holder_by_channel:
+                    self.holder_by_channel.pop(reply[1]).ended.set()
                     continue
                 self.last_reply_s = self._loop.time()  # not for messages: proxies count only commands as activity
                 self.pending.popleft().receive(reply)
-        except (hiredis.ProtocolError, IndexError):  # no command awaits the reply that says that a slot has moved
+        except (hiredis.ProtocolError, IndexError):  # a slot has moved just when its subscription began or ended
             self.abort(ConnectionError("an unexpected reply"))
 
 
 class Subscription:
     """The subscription of one member. `was_seen` says whether a check has found it on the master."""
 
-    def __init__(self, address: Address, connection: PresenceConnection) -> None:
+    def __init__(self, address: Address, connection: PresenceConnection, holder: Holder) -> None:
         self.address = address
         self.connection = connection
+        self.holder = holder
         self.was_seen = False
         self.last_sighting = Sighting()
         self.checked_s = 0.0
@@ -91,7 +127,7 @@ class RedisPresenceLink:
         self._connections: dict[Address, asyncio.Task[PresenceConnection | None]] = {}
         self._subscriptions: dict[bytes, Subscription] = {}  # by channel
         self._member_counts: Counter[str] = Counter()  # by group
-        self._running_probes: dict[tuple[str, str], asyncio.Task[Probe | KafkaError]] = {}  # by group and holder
+        self._running_probes: dict[Holder, asyncio.Task[Probe | KafkaError]] = {}
         self._tasks = TaskSet()
         masters.on_topology_change(self._follow_moved_slots)
         masters.on_refresh(self._leave_replaced_servers)
@@ -102,10 +138,10 @@ class RedisPresenceLink:
         self._member_counts[group] += 1
 
         async def subscribe_until_lost() -> None:
-            subscription = await self._subscribe(channel)
+            subscription = await self._subscribe(group, channel)
             self._subscriptions[channel] = subscription
             on_change(True)
-            await subscription.connection.closed.wait()
+            await subscription.holder.ended.wait()
             del self._subscriptions[channel]
             on_change(False)
             if not subscription.was_seen:
@@ -117,58 +153,65 @@ class RedisPresenceLink:
             self._member_counts -= Counter([group])  # also drops a group without members
             self._presence.forget(group, member_id)
             if last_subscription := self._subscriptions.pop(channel, None):
-                self._tasks.start(last_subscription.connection.ask(("SUNSUBSCRIBE", channel)))
+                self._tasks.start(last_subscription.connection.unsubscribe(channel))
 
     async def check(self, group: str, member_id: str, suspect_ids: Sequence[str]) -> Sighting:
         """Check with the member's subscription. If the master has lost that without a word, subscribe again.
 
         If a probe finds nothing new, return the last sighting, whose `has_peers` and `group_epoch` can be outdated.
         """
-        subscription = self._subscriptions.get(self._presence.get_channel(group, member_id))
+        channel = self._presence.get_channel(group, member_id)
+        subscription = self._subscriptions.get(channel)
         if subscription is None:
             return await self._presence.check(group, member_id, NO_HOLDER, suspect_ids)
-        holder = subscription.connection.holder
+        holder = subscription.holder
         if subscription.is_probe_enough:
             probe = await self._share_probe(group, member_id, holder)
             if probe.era == subscription.last_sighting.era and not probe.suspect_ids:
                 return subscription.last_sighting
             suspect_ids = probe.suspect_ids
-        sighting = await self._presence.check(group, member_id, holder, suspect_ids)
+        sighting = await self._presence.check(group, member_id, holder.name, suspect_ids)
         subscription.last_sighting = sighting
         subscription.checked_s = asyncio.get_running_loop().time()
         if sighting.is_present:
             subscription.was_seen = True
-        elif subscription.was_seen:
+        elif subscription.was_seen and self._master_of(channel) != subscription.address:
+            holder.ended.set()  # the check was redirected
+        elif subscription.was_seen and not holder.ended.is_set():
             subscription.connection.abort(ConnectionError("the master has no such subscription"))
         return sighting
 
-    async def _share_probe(self, group: str, member_id: str, holder: str) -> Probe:
+    async def _share_probe(self, group: str, member_id: str, holder: Holder) -> Probe:
         """Return the result of the probe that is running for this group and connection, or of a new one.
 
         Only the member that starts a probe gets its suspects: otherwise each would remove them all. Raises KafkaError.
         """
-        is_first = (group, holder) not in self._running_probes
+        is_first = holder not in self._running_probes
         if is_first:
-            self._running_probes[group, holder] = self._tasks.start(self._run_probe(group, member_id, holder))
-        probe = await await_shielded(self._running_probes[group, holder])
+            self._running_probes[holder] = self._tasks.start(self._run_probe(group, member_id, holder))
+        probe = await await_shielded(self._running_probes[holder])
         if isinstance(probe, KafkaError):
             raise probe
         return probe if is_first else Probe(probe.era)
 
-    async def _run_probe(self, group: str, member_id: str, holder: str) -> Probe | KafkaError:
+    async def _run_probe(self, group: str, member_id: str, holder: Holder) -> Probe | KafkaError:
         """Probe a group. An error is returned and not raised, because no member may be left to receive it."""
         try:
-            return await self._presence.probe(group, member_id, holder, self._member_counts[group])
+            probe = await self._presence.probe(
+                group, member_id, holder.name, self._member_counts[group], holder.next_ids
+            )
         except KafkaError as error:
             return error
         finally:
-            del self._running_probes[group, holder]
+            del self._running_probes[holder]
+        holder.next_ids = probe.next_ids
+        return probe
 
     async def remove_gone(self, group: str, member_id: str, era: str, gone_ids: Sequence[str]) -> None:
         """Free the work of members that are gone."""
         await self._presence.remove_gone(group, era, gone_ids)
 
-    async def _subscribe(self, channel: bytes) -> Subscription:
+    async def _subscribe(self, group: str, channel: bytes) -> Subscription:
         """Subscribe to a channel at its master, and repeat that until it succeeds."""
         while True:
             address = self._master_of(channel)
@@ -176,8 +219,8 @@ class RedisPresenceLink:
             delay_s = RETRY_S
             if connection is not None:
                 reply = await _request_subscription(connection, channel)
-                if not isinstance(reply, Exception):
-                    return Subscription(address, connection)
+                if not isinstance(reply, Exception) and not connection.closed.is_set():
+                    return Subscription(address, connection, connection.add_channel(group, channel))
                 if is_refusal(reply):
                     delay_s = REFUSED_RETRY_S
             self._masters.refresh_soon()
@@ -218,10 +261,14 @@ class RedisPresenceLink:
         return connection
 
     def _follow_moved_slots(self) -> None:
-        """Close the connections with a channel that has another master now, so that it is subscribed there."""
+        """Let the channels with another master be subscribed there, and close the connections to former masters."""
         for channel, subscription in self._subscriptions.items():
             if self._master_of(channel) != subscription.address:
-                subscription.connection.abort(ConnectionError("no longer the master"))
+                subscription.holder.ended.set()
+        for address in self._connections:
+            connection = self._get_connection(address)
+            if connection is not None and address not in self._masters.nodes:
+                connection.abort(ConnectionError("no longer the master"))
 
     def _leave_replaced_servers(self, topology: Topology) -> None:
         """Close the connections to a former master whose address leads to another server now."""

@@ -15,9 +15,11 @@ from redbroker.base.errors import KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.redis.routing import presence
+from redbroker.engine.slots import key_slot
 from redbroker.machines.presence import Sighting
 from redbroker.machines.share_group import JOIN, ShareHeartbeat
 from redbroker.settings.config import Settings
+from tests.support.clusters import a_cluster
 from tests.support.servers import Server
 
 KEY = GroupKeys("rb", "q").presence
@@ -32,14 +34,14 @@ class Process:
         self.link = engine.presence_link
         self.member_ids = [f"{name}{number}" for number in range(10)]
         self.tasks = TaskSet()
+        self.changes: asyncio.Queue[bool] = asyncio.Queue()
 
     async def join(self) -> None:
         await self.engine.topics.ensure("q", partitions=1)
-        changes: asyncio.Queue[bool] = asyncio.Queue()
         for member_id in self.member_ids:
             await self.engine.groups.share_heartbeat("q", ShareHeartbeat(member_id, JOIN, topics=("q",)))
-            self.tasks.start(self.link.hold("q", member_id, changes.put_nowait))
-            assert await changes.get()
+            self.tasks.start(self.link.hold("q", member_id, self.changes.put_nowait))
+            assert await self.changes.get()
         await self.check()
 
     async def check(self) -> list[Sighting]:
@@ -51,7 +53,7 @@ class Process:
     async def lose_subscriptions(self) -> None:
         """End the subscriptions so that this process does not notice it."""
         for channel, subscription in self.link._subscriptions.items():
-            await subscription.connection.ask(("SUNSUBSCRIBE", channel))
+            await subscription.connection.unsubscribe(channel)
 
 
 @contextlib.asynccontextmanager
@@ -84,6 +86,7 @@ def count_commands(server: Server) -> Counter[bytes]:
 
 
 async def test_members_share_one_probe_that_tests_each_connection_once(valkey: Server, ben: Process) -> None:
+    await ben.check()  # the first probe learns which channels to name
     earlier_counts = count_commands(valkey)
     assert all(sighting.is_present for sighting in await ben.check())
     assert count_commands(valkey) - earlier_counts == {b"hrandfield": 1, b"spublish": 2}
@@ -140,3 +143,31 @@ async def test_a_probe_that_fails_confirms_no_member(valkey: Server, ann: Proces
     assert all(isinstance(result, KafkaError) for result in results)
     valkey.command("DEL", KEY)
     assert all(sighting.is_present for sighting in await ann.check())
+
+
+async def test_a_member_of_a_large_group_is_found_by_probes(valkey: Server, ann: Process) -> None:
+    era = valkey.command("HGET", KEY, "").decode()
+    valkey.commands(*[("HSET", KEY, f"client{number}", f"{era} +{number} {2**50}") for number in range(200)])
+    valkey.command("HSET", KEY, "cai", f"{era} =cai 1")
+    for _ in range(100):
+        if absent_ids := await ann.list_absent():
+            break
+    assert absent_ids == ["cai"]
+
+
+@pytest.mark.slow
+async def test_a_move_ends_only_the_subscriptions_of_its_slot_and_begins_an_era() -> None:
+    slot = key_slot(KEY)
+    with a_cluster(2, 0, "--cluster-node-timeout", "60000", slots=[range(1, 16384), [0]]) as cluster:
+        source, target = cluster.nodes
+        async with run_process(source, "ann") as ann, asyncio.timeout(60):
+            other_changes: asyncio.Queue[bool] = asyncio.Queue()
+            ann.tasks.start(ann.link.hold("other", "ann", other_changes.put_nowait))
+            assert await other_changes.get()
+            era = source.command("HGET", KEY, "").decode()
+            source.command("HSET", KEY, "stopped", f"{era} =stopped {2**50}")
+            for master in (target, source):  # this blocks the process, so no check sees the other server
+                cluster.migrate_atomically(slot, master)
+            assert sorted([await ann.changes.get() for _ in range(20)]) == [False] * 10 + [True] * 10
+            assert all(sighting.is_present and not sighting.absent_ids for sighting in await ann.check())
+            assert other_changes.empty()
