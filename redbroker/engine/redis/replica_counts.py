@@ -16,6 +16,7 @@ The setting `replicas` replaces all of this.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from typing import TYPE_CHECKING
 
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
 
 ALL_SLOTS = ((0, SLOTS - 1),)
 WATCH_S = 0.5
+SETTLING_POLLS = 2
+"""The servers of a cluster disagree for some seconds after each change. So a missing replica is logged this late."""
 
 log = logging.getLogger(__name__)
 
@@ -61,6 +64,7 @@ class ReplicaCounts:
         self._settings = settings
         self._lacked_replicas = False
         self._missing: dict[Address, tuple[int, int]] = {}
+        self._missing_since_s: dict[Address, float] = {}
 
     @property
     def _is_storing(self) -> bool:
@@ -80,9 +84,8 @@ class ReplicaCounts:
         if self._is_counting:
             self.count(self._storage.topology)
             self._storage.masters.on_refresh(self.count)
-        self._missing = self._find_missing(
-            self._storage.topology
-        )  # not logged: `inspection.py` reports them at the start
+        # These are not logged: `inspection.py` reports them at the start.
+        self._missing = self._find_missing(self._storage.topology)
         self._storage.masters.on_refresh(self._log_missing)
 
     async def run(self) -> None:
@@ -202,7 +205,14 @@ class ReplicaCounts:
     def _log_missing(self, topology: Topology) -> None:
         """Log each master whose number of missing replicas has changed since the last topology."""
         missing_before = self._missing
-        self._missing = self._find_missing(topology)
+        missing = self._find_missing(topology)
+        now_s = asyncio.get_running_loop().time()
+        self._missing_since_s = {address: self._missing_since_s.get(address, now_s) for address in missing}
+        delay_s = SETTLING_POLLS * self._interval_s if topology.lists_all_nodes else 0.0
+        self._missing = {}
+        for address, since_s in self._missing_since_s.items():
+            if address in missing_before or now_s - since_s >= delay_s:
+                self._missing[address] = missing[address]
         for address, (connected, expected) in self._missing.items():
             if missing_before.get(address) != (connected, expected):
                 finding = describe_missing_replicas(

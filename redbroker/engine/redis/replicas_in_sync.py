@@ -7,6 +7,7 @@ writes. So a replica that has not acknowledged is asked what it is, before write
     it is down, or disconnected         it leaves at once
     a connected replica, or no reply    it leaves after `SLOW_S`
     a master                            a failover has begun; if none follows, it leaves after `PROMOTED_S`
+    a Redis Cluster has removed it      it leaves at once, although its reset has made it a master
 
 It joins again when a write finds that it has caught up, or a later topology lists it. Redis does not know this set, and
 can promote a replica that has left. So it is asked again if the others have acknowledged nothing new for `SLOW_S`: the
@@ -17,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from redbroker.base.errors import KafkaError
@@ -59,22 +60,28 @@ class ReplicasInSync:
         self._missing: set[Names] = set()  # members that have not acknowledged, or that the topology lacks
         self._former: dict[Names, FormerMember] = {}
         self._promoted: set[Names] = set()  # former members that were masters when they left
+        self._removed: set[Names] = set()  # by a Redis Cluster, from the replicas of this master
         self._highest_offset = 0  # that a replica has acknowledged
         self._last_progress_s = 0.0  # when that offset changed, or a member left
         self._recent_offset = 0  # one that a replica had lately
         self._recent_offset_s = -math.inf  # when it had it
         self._loop = asyncio.get_running_loop()
 
-    def use_listed(self, replicas: Iterable[Replica]) -> None:
+    def use_listed(self, replicas: Sequence[Replica], *, are_all: bool = False) -> None:
         """Update the set of in-sync replicas (`members`) from the replicas that a new topology lists.
 
         A new replica joins at once, even if it seems to be loading its data, because it may be in sync before the next
         topology. If it is not, it is removed again. A replica that was removed earlier joins only after a delay, which
         is long if it is loading or does not reply. A member that the topology lacks is checked in the background.
+
+        `are_all` means that a Redis Cluster has also listed the replicas that are down, so any other was removed.
         """
         now = self._loop.time()
+        self._removed = set()
+        if are_all:
+            self._removed = {*self.members, *self._former} - {replica.names for replica in replicas}
         for names in self._former.keys() - self.members.keys():
-            if now - self._former[names].left_s >= REJOIN_SILENT_S:
+            if names in self._removed or now - self._former[names].left_s >= REJOIN_SILENT_S:
                 del self._former[names]
         self._promoted.intersection_update(self._former)
         running = set()
@@ -158,6 +165,8 @@ class ReplicasInSync:
         grace_s = 0.0
         while names in self._missing:
             grace_s = await self._find_grace_s(self.members[names], grace_s)
+            if names in self._removed and grace_s > SLOW_S:
+                grace_s = 0.0
             if names in self._missing and self._loop.time() - began_s >= grace_s:
                 self._remove(names, was_promoted=grace_s > SLOW_S)
                 break

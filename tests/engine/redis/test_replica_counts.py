@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
 
@@ -111,6 +112,17 @@ async def test_a_missing_replica_is_logged_after_a_failover_in_a_cluster(caplog:
             await until(lambda: f"{successor.address}: 0 of 1 replicas are connected" in caplog.text, 20)
             await asyncio.sleep(0.5)
     assert caplog.text.count("0 of 1 replicas are connected") == 1
+
+
+async def test_a_replica_that_one_server_misses_for_a_moment_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
+    with a_cluster(1, 1, "--cluster-node-timeout", "15000") as cluster:
+        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+            whole = engine.storage.topology
+            [master] = whole.masters
+            unlisted = master.named_replicas[0]._replace(address=None)
+            engine.storage.masters.apply(replace(whole, masters=(replace(master, named_replicas=(unlisted,)),)))
+            engine.storage.masters.apply(whole)
+    assert "replicas are connected" not in caplog.text
 
 
 async def test_all_workers_wait_for_a_new_replica(caplog: pytest.LogCaptureFixture) -> None:

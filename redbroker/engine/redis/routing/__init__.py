@@ -3,6 +3,8 @@
     router.py         what pipelines call: opens their connections, and handles error replies
     masters.py        reads the topology, and keeps one `Node` for each master
     topology_check.py notices over open connections that the topology must be read again
+    new_replicas.py   asks a master whether its new replicas have their first copy
+    shard_members.py  which replicas of a Redis Cluster count for each master
     route_table.py    the pipeline for each hash slot
     retry_queue.py    keeps the commands of a slot in order while some are sent again
     node.py           the two pipelines to one master

@@ -210,7 +210,7 @@ class Masters:
             if isinstance(node.acked, InSyncPipeline):
                 node.acked.use_copy_list(topology.copies_key(master.address))
             elif not self.unnamed_reason:
-                node.set_replicas(master.named_replicas)
+                node.set_replicas(master.named_replicas, are_all=topology.lists_all_nodes)
             for first_slot, last_slot in master.ranges:
                 routes.set_owner(first_slot, last_slot, node)
         routes.rebuild()

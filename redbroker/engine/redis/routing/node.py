@@ -20,8 +20,8 @@ class Node:
     pipeline: Pipeline
     acked: AckedPipeline
 
-    def set_replicas(self, replicas: Sequence[Replica]) -> None:
-        """Set the replicas whose acknowledgements acks=all counts.
+    def set_replicas(self, replicas: Sequence[Replica], *, are_all: bool) -> None:
+        """Set the replicas whose acknowledgements acks=all counts. `are_all`: any other one was removed.
 
         A new replica is left out while it loads its first copy of the data, because it cannot acknowledge writes yet. A
         loading replica does count if it has counted before, or if no replica was known before.
@@ -32,7 +32,7 @@ class Node:
         )
         if new_names != old_names:  # otherwise the old tuple stays, because the pipeline compares by identity
             self.acked.names = new_names
-        self.acked.in_sync.use_listed(replicas)
+        self.acked.in_sync.use_listed(replicas, are_all=are_all)
 
     def retire(self) -> None:
         """Stop using a server that is no longer a master. Each connection closes after its last reply."""

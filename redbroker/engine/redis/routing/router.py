@@ -36,6 +36,10 @@ UNKNOWN_ERROR_SHARE = 0.8
 REJECTED_WRITES = {"OOM", "MISCONF", "NOREPLICAS"}
 """Errors of a master whose memory or disk is full, or that lacks replicas. An operator must act."""
 COUNTED_ERRORS = TRANSIENT | REJECTED_WRITES | {"MOVED", "ASK", "NOSCRIPT", "READONLY"}
+OPEN_SLOT = (
+    "Redis is moving slot {} key by key, and cannot serve it until that ends. If the move was interrupted, run"
+    " `redbroker doctor`: it prints the commands that end it. Do not use --cluster fix, which can lose records."
+)
 
 log = logging.getLogger("redbroker.engine.redis.storage")  # users filter logs by this name
 
@@ -137,17 +141,10 @@ class CommandRouter:
 
         Nothing can serve such a slot safely: a key that a script misses on one master may be on the other.
         """
-        failure = self._describe_open_slot(command.slot)
+        failure = OPEN_SLOT.format(command.slot)
         self._retry_with_backoff(pipeline, command, failure)
         if command.done() and not command.cancelled():
             self._rejections_log.add("open slot", logging.WARNING, "%s", failure)
-
-    def _describe_open_slot(self, slot: int) -> str:
-        source = self.routes.get_owner(slot).address
-        return (
-            f"Redis is moving slot {slot} key by key, and cannot serve it until that ends. If the move was"
-            f" interrupted, run `redis-cli --cluster fix {source}`. If that fails, redbroker doctor shows another way."
-        )
 
     def _handle_unknown_error(self, pipeline: Pipeline, command: Command, error_message: str) -> None:
         """Open a new connection, and send the command again while it has time. Otherwise fail it with its error.
@@ -206,7 +203,7 @@ class CommandRouter:
 
     def _ask(self, pipeline: Pipeline, command: Command, address: Address) -> None:
         """Send a command to the master that imports its slot."""
-        failure = self._describe_open_slot(command.slot)
+        failure = OPEN_SLOT.format(command.slot)
         if isinstance(self.routes.get_route(command), RetryQueue):
             self.routes.retry(pipeline, command, failure=failure)  # earlier commands of the slot must go first
         elif self.routes.admit_retry(command, failure):

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
-import subprocess
 
 import pytest
 
@@ -116,9 +114,8 @@ async def test_a_write_for_replicas_names_a_missing_wait(valkey: Server, reply: 
 
 
 @pytest.mark.slow
-@pytest.mark.needs("redis-server")
 @pytest.mark.parametrize("moved_keys", [0, 1])
-async def test_the_error_names_an_open_slot_and_a_command_after_which_sends_continue(
+async def test_the_error_names_an_open_slot_and_sends_continue_when_it_is_closed(
     moved_keys: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     slot = key_slot(b"orders:0")
@@ -136,6 +133,5 @@ async def test_the_error_names_an_open_slot_and_a_command_after_which_sends_cont
             errors = await asyncio.gather(*calls, return_exceptions=True)
             assert all(isinstance(error, KafkaError) and f"slot {slot} " in error.message for error in errors)
 
-            command = re.findall("`(.*)`", str(errors[0]))[0]
-            await asyncio.to_thread(subprocess.run, command.split(), check=True, capture_output=True, timeout=60)
+            await asyncio.to_thread(list, steps)
             assert (await waiting).offset == 1

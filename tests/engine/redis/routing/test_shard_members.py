@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from redbroker import Producer
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
+from redbroker.engine.redis import replicas_in_sync
 from redbroker.engine.redis.replicas import Replica
 from redbroker.engine.redis.routing.shard_members import ShardMembers
 from redbroker.engine.redis.topology import Master, Topology
@@ -187,6 +188,22 @@ async def test_a_send_that_waits_for_a_replica_continues_when_that_is_removed() 
             replica.kill()
             assert (await asyncio.wait_for(waiting, 20)).offset == 1
         assert master.command("XLEN", "rb:{orders:0}:log") == 2
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("replicas", [None, 1])
+async def test_a_deleted_replica_is_not_taken_for_a_promoted_one(
+    replicas: int | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replicas_in_sync, "PROMOTED_S", 600)
+    with a_cluster(1, 2, *NO_FAILOVERS) as cluster:
+        *others, deleted = cluster.nodes
+        async with Engine.open(Settings(storage_url=others[0].url, replicas=replicas)) as engine:
+            await accepted(engine)
+            for node in others:  # as `redis-cli --cluster del-node` does it
+                node.command("CLUSTER", "FORGET", read_id(deleted))
+            deleted.command("CLUSTER", "RESET", "SOFT")
+            await accepted(engine)
 
 
 @pytest.mark.slow
