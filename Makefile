@@ -73,7 +73,7 @@ through: .venv/.compiled ## run the tests of the SDK with kafka://, on a worker 
 thin: .venv/.test    ## install redbroker-sdk outside the clone, and run a service; NEWEST=PATH: as for newest
 	@$(PY) -m tests.system.thin
 
-servers: .venv/.test ## run a short job on the oldest and newest Redis and Valkey; needs micromamba
+servers: .venv/.test ## run a short job on the oldest and newest Redis and Valkey, and grow a cluster; needs micromamba
 	@sh .ci/servers
 
 earlier: .venv/.test ## run the examples and the manual's code of earlier releases with today's package
