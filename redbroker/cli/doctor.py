@@ -55,7 +55,8 @@ def command(
 
     It also names what needs a person now, such as a stopped service or open dead letters. That changes no exit code.
 
-    Exit code 0: no risk found, except a shared database or a past loss. 3: records can be lost. 1: the check failed.
+    Exit code 0: no risk found, except a shared database, a past loss or a large partition. 3: records can be lost, or
+    writes have stopped. 1: the check failed.
     """
     settings = load_redis_settings(storage)
     if redis_acl is not None:
@@ -165,7 +166,9 @@ def _print_report(facts: StorageFacts, findings: list[Finding], incidents: list[
         consequence = finding.loses
         screen.print(f"        {consequence}")
         if finding.fix:
-            screen.print(Text.assemble("        fix: ", (finding.fix, "bold")))
+            label = "        fix: "
+            fix = finding.fix.replace("\n", "\n" + " " * len(label))
+            screen.print(Text.assemble(label, (fix, "bold")), soft_wrap=True)  # a wrapped command cannot be pasted
         if finding.is_tolerated:
             screen.print("        This risk does not change the exit code.")
     if any(finding.fix.startswith("CONFIG SET") for finding, _ in grouped_findings):

@@ -80,6 +80,8 @@ def command(
     screen = make_console()
     screen.print(build_cost_table(scenarios, tiered=local is not None))
     screen.print()
+    screen.print("So many partitions are only needed to move slots in a Redis Cluster that is")
+    screen.print("managed, or older than Valkey 9 and Redis 8.4.")
     screen.print(f"Check these prices. Defaults: list prices of AWS, us-east-1, {PRICES_DATE}.")
     for (flag, meaning), price in zip(PRICE_MEANINGS.items(), prices, strict=True):
         if local is not None or flag == "--memory-price":  # the other prices matter only for tiered storage
@@ -113,6 +115,7 @@ def build_cost_table(scenarios: list[Scenario], *, tiered: bool) -> Table:
         table.add_column(scenario.retention, justify="right", no_wrap=True)
     needs = [scenario.need for scenario in scenarios]
     table.add_row("in Redis", *(scenario.retention_in_redis for scenario in scenarios), end_section=True)
+    table.add_row("partitions", *(f"{need.movable_partitions:,}" for need in needs))
     table.add_row("maxmemory", *(format_size(need.maxmemory) for need in needs))
     table.add_row("machine memory", *(format_size(need.memory) for need in needs), end_section=not tiered)
     if tiered:

@@ -20,6 +20,11 @@ FILLED_SHARE_TIERED = 0.75
 MAXMEMORY_SHARE = 0.65
 """`maxmemory` as a share of the machine's memory. Redis needs the rest when it rewrites its append-only file."""
 
+MOVABLE_BYTES_MAX = 256_000_000
+"""The largest key that every Redis Cluster moves. It is the limit of ElastiCache; MIGRATE fails above 512 MiB."""
+PLANNED_BYTES_MAX = 200_000_000
+"""The size to plan for such a partition. The rest is room for uneven keys and busy days."""
+
 OBJECT_BYTES = 32 << 20
 """The size of a full object in the bucket."""
 UPLOAD_MS = 3_600_000
@@ -63,6 +68,7 @@ class Need(NamedTuple):
     memory_cost: float
     storage_cost: float
     requests_cost: float
+    movable_partitions: int  # so many are small enough to move key by key
 
     @property
     def cost(self) -> float:
@@ -87,7 +93,8 @@ def estimate_need(load: Load, keep_ms: int, local_ms: int | None = None, prices:
         filled_share = FILLED_SHARE_TIERED
         objects_per_ms, gets_per_ms = _estimate_bucket_requests(load, local_ms)
         bucket_bytes = load.bytes_per_day * keep_ms / DAY_MS
-    memory_for_records = load.bytes_per_day * in_redis_ms / DAY_MS * MEMORY_PER_BYTE
+    bytes_in_redis = load.bytes_per_day * in_redis_ms / DAY_MS
+    memory_for_records = bytes_in_redis * MEMORY_PER_BYTE
     memory_for_object_names = objects_per_ms * keep_ms * MEMORY_PER_OBJECT
     maxmemory = (memory_for_records + memory_for_object_names) / filled_share
     machine_memory = maxmemory / MAXMEMORY_SHARE * load.copies
@@ -104,7 +111,13 @@ def estimate_need(load: Load, keep_ms: int, local_ms: int | None = None, prices:
         memory_cost=machine_memory / GIB * prices.memory,
         storage_cost=bucket_bytes / GIB * prices.storage,
         requests_cost=(puts * prices.puts + gets * prices.gets) / 1e6,
+        movable_partitions=count_partitions(bytes_in_redis),
     )
+
+
+def count_partitions(bytes_in_redis: float) -> int:
+    """Return how many partitions a topic needs, so that each can move key by key."""
+    return max(1, ceil(bytes_in_redis / PLANNED_BYTES_MAX))
 
 
 def _estimate_bucket_requests(load: Load, local_ms: int) -> tuple[float, float]:

@@ -15,6 +15,7 @@ def test_tiered_storage_stands_beside_all_in_redis() -> None:
     assert rows["records kept"] == ["7d", "7d", "30d", "30d"]
     assert rows["in Redis"] == ["7d", "4h", "30d", "4h"]
     assert rows["cost a month"] == ["$6,462", "$182", "$27,696", "$207"]
+    assert rows["partitions"] == ["1,750", "42", "7,500", "42"]
     assert rows["saving"] == ["97%", "99%"]
     assert "  --storage-price 0.023 " in result.out
 

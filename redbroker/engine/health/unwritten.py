@@ -77,6 +77,7 @@ async def _load_keyspace(storage: Storage, routing_key: bytes) -> _Keyspace | No
         own_line = re.search(r"myself,master\S* \S+ \d+ \d+ (?P<epoch_and_slots>.*)", nodes.decode())
         if own_line is None or "[" in own_line["epoch_and_slots"]:  # a slot that moves is in brackets
             return None
+        # An atomic move has no brackets. SCAN shows its keys only at their owner, and its end changes this line.
         identity.append(own_line["epoch_and_slots"])
     return _Keyspace(tuple(identity), key_count=int(statistics[1]))
 

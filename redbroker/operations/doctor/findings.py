@@ -26,6 +26,7 @@ from redbroker.operations.doctor.lost_records import (
     list_lost_partitions,
     summarize_losses,
 )
+from redbroker.operations.doctor.slots.checks import check_open_slots, check_slots
 from redbroker.operations.doctor.tier_findings import check_tier
 from redbroker.operations.rules import check_rules
 
@@ -93,6 +94,7 @@ async def examine(
             if finds_incidents:  # first, because its lags need a survey that has read no log
                 facts["attention"] = await load_incidents(engine, survey)
             findings = await _check_losses(facts, engine, survey) + findings
+            findings += await check_slots(engine, survey)
     except KafkaError as failure:
         facts["masters"], findings = await _check_servers_only(settings)
         sentence, _, fix = failure.message.partition("; fix: ")
@@ -190,7 +192,8 @@ async def _check_servers_only(settings: Settings) -> tuple[list[str], list[Findi
             # This is called for its side effect: it records whether the server allows CONFIG GET and CONFIG SET, on
             # which the checks and fixes below depend.
             await check_permissions(storage, settings)
-        findings = list(await inspect(storage, settings))
+        findings = await check_open_slots(storage)
+        findings += await inspect(storage, settings)
         findings += await check_memory(storage, settings, evictable={})
         findings += await check_exposure(storage, settings)
         findings += await check_quorum(storage)

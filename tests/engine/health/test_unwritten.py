@@ -17,9 +17,9 @@ from redbroker.operations.doctor.findings import examine
 from redbroker.settings.config import Settings
 from tests.broker.metrics.test_exporter import workers
 from tests.engine.shares.members import put
-from tests.support.clusters import Cluster
+from tests.support.clusters import Cluster, a_cluster
 from tests.support.retry_fleet import create_handled_topics
-from tests.support.servers import Server
+from tests.support.servers import Server, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -111,6 +111,35 @@ async def test_a_log_that_has_moved_before_its_state_is_not_unwritten(cluster: C
         finally:
             for node in (source, target):  # later tests get the same cluster
                 node.command("CLUSTER", "SETSLOT", slot, "STABLE")
+
+
+async def test_an_atomic_move_shows_no_half_partition(monkeypatch: pytest.MonkeyPatch) -> None:
+    """CLUSTER NODES does not show such a move. But its target hides the keys, and its end changes the slots."""
+    scan = unwritten._scan
+    scans = []
+    both_have_scanned = asyncio.Barrier(2)
+
+    async def scan_and_end_the_move(*arguments: Any) -> list[TopicPartition]:
+        partitions = await scan(*arguments)
+        scans.extend(partitions)
+        await both_have_scanned.wait()
+        source.command("DEBUG", "SLOTMIGRATION", "PREVENT-PAUSE", 0)
+        wait_until(lambda: source.command("CLUSTER", "COUNTKEYSINSLOT", slot) == 0)
+        return partitions
+
+    with a_cluster(2, 0, "--enable-debug-command", "local", "--cluster-node-timeout", "60000") as cluster:
+        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+            topic = await engine.topics.create(RETRIES, 12)
+            slot = key_slot(engine.log.partitions.get(topic, 0).keys.log)
+            source = cluster.master_of(slot)
+            [target] = [node for node in cluster.nodes if node is not source]
+            source.command("DEBUG", "SLOTMIGRATION", "PREVENT-PAUSE", 1)
+            target_id = target.command("CLUSTER", "MYID")
+            source.command("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", target_id)
+            wait_until(lambda: target.command("CLUSTER", "COUNTKEYSINSLOT", slot) == 2)
+            monkeypatch.setattr(unwritten, "_scan", scan_and_end_the_move)
+            assert not await engine.status.find_unwritten_retries(MANY_READS)
+    assert scans.count(TopicPartition(RETRIES, 0)) == 1
 
 
 @pytest.mark.parametrize("witness", ["commit", "earlier report"])

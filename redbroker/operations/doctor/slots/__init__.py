@@ -1,0 +1,1 @@
+"""What `redbroker doctor` finds about the hash slots of a Redis Cluster."""
