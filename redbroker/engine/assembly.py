@@ -21,6 +21,7 @@ from redbroker.engine.redis.neighbours import check_shared
 from redbroker.engine.redis.notifications import RedisNotifications
 from redbroker.engine.redis.permissions import check_permissions
 from redbroker.engine.redis.replica_counts import ReplicaCounts
+from redbroker.engine.redis.routing.master_failures import MasterFailures
 from redbroker.engine.roles import writing
 from redbroker.engine.roles.candidate import Candidate
 from redbroker.engine.storage_url import is_embedded
@@ -92,6 +93,9 @@ async def open_engine(settings: Settings, storage: RedisStorage, lifetime: Lifet
         second_checks=[check_settings],
         storage_user=_name_user(storage),
     )
+    master_failures = MasterFailures(storage, storage.masters)
+    lifetime.at_end(master_failures.close)
+    engine.lost_writes.failures = master_failures
     notifications.interval_multiplier = engine.workers.interval_multiplier
     if replica_counts:
         replica_counts.interval_multiplier = engine.workers.interval_multiplier

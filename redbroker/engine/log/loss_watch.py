@@ -5,7 +5,8 @@ each log reached in its leader epoch, and so does a commit. If that epoch now en
 
     read, append, fetched commit ─► the leader epoch has changed ─► in the background: where does the old one end?
 
-A new leader epoch alone proves nothing: it also begins after a restart or failover that has kept all records.
+A new leader epoch alone proves nothing: it also begins after a move of slots, and after a restart or failover that
+has kept all records.
 
 This is for operators: it covers anyone's records, and stores the losses in Redis for `doctor` and the console. So it
 runs only in processes that are connected to Redis, and sends no request until it meets a new epoch. lost_writes.py
@@ -29,6 +30,7 @@ from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.base.units import format_count
 from redbroker.engine.health.losses import ENTRIES_MAX, Loss, Losses
 from redbroker.engine.log.partition import PARTITIONS_CACHED_MAX, Partition, Sighting
+from redbroker.engine.scripts import script
 
 if TYPE_CHECKING:
     from uuid import UUID
@@ -176,9 +178,12 @@ class LossWatch:
     async def _check(self, suspicion: Suspicion) -> bool:
         """Check one suspicion, and log its loss. Return False if Redis has failed, and it must be checked again."""
         partition, sighting = suspicion
-        find_loss = self._find_vanished_log if sighting.epoch == VANISHED else self._find_truncation
+        is_gap = False
         try:
-            loss = await find_loss(partition, sighting)
+            if sighting.epoch == VANISHED:
+                loss = await self._find_vanished_log(partition, sighting)
+            else:
+                loss, is_gap = await self._find_missing_records(partition, sighting)
         except KafkaError as error:
             if error.retriable and error.code not in DELETED:
                 return False
@@ -188,7 +193,7 @@ class LossWatch:
             self._unstored.append(loss)
             is_own_loss = self.is_own_loss(partition.topic.id, partition.name.partition, sighting.epoch, loss.offset)
             log.log(
-                logging.DEBUG if is_own_loss else logging.WARNING,
+                logging.DEBUG if is_own_loss and not is_gap else logging.WARNING,  # a sender does not see a gap
                 "%s: Redis has lost at least %s, from offset %d on. `redbroker doctor` shows all known losses.",
                 partition.name,
                 format_count(loss.records, "record"),
@@ -196,12 +201,25 @@ class LossWatch:
             )
         return True
 
-    async def _find_truncation(self, partition: Partition, sighting: Sighting) -> Loss | None:
-        """Return the loss if the leader epoch of a sighting ends before the records that were seen."""
+    async def _find_missing_records(self, partition: Partition, sighting: Sighting) -> tuple[Loss | None, bool]:
+        """Return the loss if the records of a sighting's leader epoch end before those that were seen.
+
+        Also return whether they leave a gap before the next epoch, which a truncation does not.
+        """
         epoch_end = await self._load_epoch_end(partition, sighting.epoch)
         end_offset = epoch_end.end_offset
-        if not 0 <= end_offset < sighting.end_offset:
-            return None
+        if end_offset < 0:
+            return None, False
+        keys = (partition.keys.log, partition.keys.state)
+        args = (partition.topic.hex, sighting.epoch, end_offset)
+        first_missing = await self._storage.run(script("first_missing"), keys, args, fail_fast=True)
+        offset = min(first_missing, end_offset)
+        if offset >= sighting.end_offset:
+            return None, False
+        return await self._build_loss(partition, sighting, offset, end_offset), offset < end_offset
+
+    async def _build_loss(self, partition: Partition, sighting: Sighting, offset: int, end_offset: int) -> Loss | None:
+        """Return the loss from `offset` on, in an epoch that ends at `end_offset`; None if it is unproved or known."""
         key = partition.keys.epochs
         next_epochs = await self._storage.call(key, "ZRANGE", key, end_offset, end_offset, "BYSCORE")
         if not next_epochs:  # the epoch has not ended: a client has committed an offset that never existed
@@ -211,8 +229,8 @@ class LossWatch:
         # transaction markers of a newer one.
         if sighting.commit_ms >= time_ms:
             return None
-        records = sighting.end_offset - max(end_offset, sighting.start_offset)
-        loss = Loss(*partition.name, offset=end_offset, records=records, time_ms=time_ms)
+        records = sighting.end_offset - max(offset, sighting.start_offset)
+        loss = Loss(*partition.name, offset=offset, records=records, time_ms=time_ms)
         # A commit can stay for long, and each process that fetches it finds the same loss.
         if sighting.commit_ms >= 0 and await self._losses.has(loss):
             return None

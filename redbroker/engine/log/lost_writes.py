@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from datetime import UTC, datetime
@@ -62,6 +63,13 @@ class EpochLog(Protocol):
     async def read(self, reads: Sequence[Read], *, max_bytes: int) -> list[ReadResult | KafkaError]: ...
 
 
+class Failures(Protocol):
+    """The part of `MasterFailures` that this module uses."""
+
+    async def watch(self) -> None: ...
+    async def find_last_s(self) -> float: ...
+
+
 class Target(NamedTuple):
     """A partition to check, and its leader now."""
 
@@ -76,6 +84,7 @@ class LostWrites:
 
     get_leader    returns, without a request, a partition's Redis master, or with `kafka://` its leader epoch
     asks_masters  whether the leaders are masters, which can restart without a change of `get_leader`
+    failures      shows whether a new leader epoch comes from a move of slots; None with `kafka://`
     counts        by topic: how often a partition has lost such records
     """
 
@@ -97,6 +106,7 @@ class LostWrites:
         self._polled_count = 0  # the partitions of the last round
         self._polled_s = 0.0  # when the last successful round began
         self.idleness = Idleness()
+        self.failures: Failures | None = None
         self.counts = Counter[str]()
 
     def get(self, topic_id: UUID, partition: int) -> WrittenPartition | None:
@@ -123,6 +133,8 @@ class LostWrites:
     async def watch_epoch(self, topic: Topic, partition: int) -> WrittenPartition:
         """Like `watch`, but first try to read the leader epoch if it is unknown: a delayed job does not return it."""
         written = self.watch(topic, partition)
+        if self.failures is not None:
+            await self.failures.watch()
         if written.leader_epoch == UNKNOWN_EPOCH:
             [result] = await self._log.epoch_end([(topic, partition, UNKNOWN_EPOCH)], fail_fast=True)
             if not isinstance(result, KafkaError) and written.leader_epoch == UNKNOWN_EPOCH:
@@ -233,7 +245,9 @@ class LostWrites:
             queries += [(target.topic, target.partition, epoch) for epoch in ends]
             check = Check(began_s, target.written.write_count, target.leader)
             expectations.append((target, check, ends, target.written.rewind_count))
-        results = iter(await self._find_ends(queries))
+        epoch_ends = await self._find_ends(queries)
+        failed_s = await self._find_last_failure_s(queries, epoch_ends)
+        results = iter(epoch_ends)
         have_responded = True
         for target, check, ends, rewind_count in expectations:
             is_outdated = target.written.rewind_count != rewind_count  # other records may have these offsets now
@@ -247,7 +261,7 @@ class LostWrites:
                     target.written.compare(epoch, end, result)
                 if epoch not in (UNKNOWN_EPOCH, result.leader_epoch):
                     target.written.transactions.note_epoch_end(result.end_offset)
-                self._note_epoch(target, result.leader_epoch, began_s)
+                self._note_epoch(target, result.leader_epoch, began_s, failed_s)
             if must_repeat:
                 have_responded = False
             else:
@@ -275,23 +289,42 @@ class LostWrites:
             doubtful.remove(transaction)
         return not doubtful
 
-    def _note_epoch(self, target: Target, epoch: int, began_s: float) -> None:
-        """Remember a partition's current epoch. If it is new, suspect its master, and report its delayed jobs."""
+    async def _find_last_failure_s(
+        self, queries: list[tuple[Topic, int, int]], epoch_ends: list[EpochEnd | KafkaError]
+    ) -> float:
+        """Return when a master may last have failed, if a partition with delayed jobs has a new epoch; else inf."""
+        if self.failures is None:
+            return math.inf
+        for (topic, partition, _), end in zip(queries, epoch_ends, strict=True):
+            written = self.get(topic.id, partition)
+            if written is None or written.delayed_jobs is None or isinstance(end, KafkaError):
+                continue
+            if end.leader_epoch != written.leader_epoch:
+                return await self.failures.find_last_s()
+        return math.inf
+
+    def _note_epoch(self, target: Target, epoch: int, began_s: float, failed_s: float) -> None:
+        """Remember a partition's current epoch. If it is new, suspect its master, and report its delayed jobs.
+
+        They are safe if the last failure of a master, at `failed_s`, was before the last check: their slot has moved.
+        """
         written = target.written
         has_changed = written.leader_epoch not in (epoch, UNKNOWN_EPOCH)
         if self._asks_masters and has_changed:
             self._changed_leaders.add(target.leader)
         written.leader_epoch = epoch
         jobs = written.delayed_jobs
-        if jobs is not None and (has_changed or jobs.due_s < began_s):
+        has_failed = has_changed and failed_s > written.last_check.began_s
+        if jobs is not None and (has_failed or jobs.due_s < began_s):
             written.delayed_jobs = None
-        if jobs is not None and has_changed:
+        if jobs is not None and has_failed:
             log.warning(
                 "%s:%d: Redis has restarted or failed over. If it has gone back to older data, delayed jobs that this"
-                " process has sent since %s may be lost. `redbroker doctor` shows how to prevent such losses.",
+                " process has sent since %s may be lost. `redbroker doctor` shows how to prevent such losses.%s",
                 target.topic.name,
                 target.partition,
                 datetime.fromtimestamp(jobs.sent_ms / 1000, UTC).isoformat(timespec="seconds"),
+                "" if self._asks_masters else " Through workers, a harmless move of hash slots looks the same.",
             )
 
     async def _find_ends(self, queries: list[tuple[Topic, int, int]]) -> list[EpochEnd | KafkaError]:

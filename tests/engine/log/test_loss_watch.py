@@ -13,6 +13,7 @@ from redbroker import Connection
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.health.losses import Loss
 from redbroker.engine.interface import require_redis
+from redbroker.engine.log.reading import Read
 from redbroker.operations.doctor.lost_records import find_losses
 from tests.support.reading import FIRST, append, orders
 from tests.support.servers import Server
@@ -156,3 +157,30 @@ async def test_a_commit_reports_its_loss_only_once(valkey: Server, caplog: pytes
         await append(later, topic, b"after a restart that has kept all records")
         await read_losses(later)
     assert caplog.text.count("Redis has lost") == 1
+
+
+@pytest.mark.parametrize(("explained_by", "expected"), [("", {1: 2}), ("start", {}), ("cleaned", {})])
+async def test_a_log_without_its_last_records_is_reported_unless_they_were_deleted_or_compacted(
+    valkey: Server, explained_by: str, expected: dict[int, int], caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Connection(valkey.url) as connection:
+        topic = await orders(connection, b"a")
+        await append(connection, topic, b"b", b"c")
+        valkey.command("XDEL", "rb:{orders:0}:log", "1-1", "1-2")
+        if explained_by:
+            valkey.command("HSET", "rb:{orders:0}:state", explained_by, 3)
+        await start_epoch(require_redis(connection.engine).storage, FIRST)
+        await append(connection, topic, b"new")
+        assert count_by_offset(await read_losses(connection)) == expected
+    assert ("Redis has lost at least 2 records" in caplog.text) == bool(expected)
+
+
+async def test_a_failover_without_the_table_of_epochs_hides_no_record(valkey: Server) -> None:
+    async with Connection(valkey.url) as writer:
+        topic = await orders(writer, b"a")
+        valkey.commands(("DEL", "rb:{orders:0}:epochs"), ("HSET", "rb:{orders:0}:state", "rid", "former master"))
+        await append(writer, topic, b"new")
+        assert not await read_losses(writer)
+    async with Connection(valkey.url) as reader:
+        [result] = await reader.engine.log.read([Read(topic, 0, 0, 1_000)], max_bytes=1_000)
+        assert [batch.base_offset for batch in result.batches] == [0, 1]

@@ -34,9 +34,10 @@ local function reject_unsettled(state, replicas) return redis.error_reply('UNSET
 -- Stores a leader epoch after `epoch`. Returns it, and with replicas the error UNSETTLED.
 local function begin_epoch(state, epochs, rid, epoch, log_end, bumped, replicas)
   local new_epoch = math.max(epoch + 1, epoch_of_clock())
+  local has_table = redis.call('EXISTS', epochs) == 1 -- a lost one must stay missing, so that epoch_at.lua restores it
   redis.call('ZREMRANGEBYSCORE', epochs, log_end, log_end) -- an epoch without records is not needed
   redis.call('HSET', state, 'rid', rid, 'epoch', new_epoch, 'since', log_end)
-  redis.call('ZADD', epochs, log_end, new_epoch)
+  if has_table then redis.call('ZADD', epochs, log_end, new_epoch) end
   if replicas == 0 then
     if bumped then redis.call('HDEL', state, 'bumped') end
     return new_epoch

@@ -10,6 +10,7 @@
     node.py           the two pipelines to one master
     script_cache.py   the scripts that were called, and the encoded beginnings of their calls
     epochs.py         confirms a new leader epoch when replicas have it
+    master_failures.py  finds out whether a new leader epoch comes from a failure, or from a move of slots
     presence.py       keeps the members of groups subscribed at the masters of their slots
 
 None of them is called for a command that succeeds: the storage only looks up its prefix and its route here.
