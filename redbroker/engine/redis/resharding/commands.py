@@ -77,8 +77,9 @@ class MoveCommands:
     def cancel(self, slot: int, source: Node, target: Node) -> list[str]:
         """Return the commands that leave an open slot at its source. They stop if the target has got a key."""
         return [
+            self._require_no_keys(target, slot),  # Redis 8.4 counts them only while the slot is open
             self.close(slot, target),
-            self._require_no_keys(target, slot),
+            self._require_no_keys(target, slot),  # a client can have created one meanwhile
             self.close(slot, source),
         ]
 

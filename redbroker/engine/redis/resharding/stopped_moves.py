@@ -66,6 +66,8 @@ def _count_migrate_calls(node: Node) -> int:
 
 async def _lacks_keys(view: ClusterView, node: Node, slot: int) -> bool:
     """Return whether a server has no key in a slot; False if it does not reply, or forbids the command."""
+    if node.move_method == "redis" and slot not in node.importing:  # it would hide them
+        return False
     try:
         (key_count,) = await ask(node.address, view.access, ("CLUSTER", "COUNTKEYSINSLOT", slot))
     except (OSError, KafkaError):

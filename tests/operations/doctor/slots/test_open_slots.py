@@ -92,7 +92,13 @@ async def test_it_is_not_cancelled_if_a_key_has_moved_since_the_report(scene: Sc
     [finding] = await find(scene.cluster.url, OPEN)
     scene.migrate(scene.keys.state)
     await paste(finding.fix, succeeds=False)
-    await scene.follow_doctor()  # now only the source shows the slot
+    await scene.follow_doctor()
+
+
+async def test_no_key_is_lost_at_a_target_that_has_forgotten_the_move(scene: Scene) -> None:
+    scene.migrate(scene.keys.log)
+    scene.target.command("CLUSTER", "SETSLOT", scene.slot, "STABLE")
+    await scene.follow_doctor()
 
 
 async def test_a_slot_that_only_its_target_shows_changes_no_exit_code(scene: Scene) -> None:
