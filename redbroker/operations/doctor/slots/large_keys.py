@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from redbroker.base.command_lines import format_command
 from redbroker.engine.redis.checks import Finding
 from redbroker.operations import sizing
 from redbroker.operations.doctor.slots.contents import Content, Log
@@ -116,11 +117,13 @@ def _suggest_fix(topic: Topic | None, expected_bytes: float, *, is_managed: bool
         return fix
     if topic.copying:
         config = f"local.retention.bytes={sizing.PLANNED_BYTES_MAX}"
-        return f"{fix}; or keep less in Redis: redbroker topic config {topic.name} --set {config}"
+        command = format_command("topic config", topic.name, options=["--set", config])
+        return f"{fix}; or keep less in Redis: {command}"
     partitions = sizing.count_partitions(expected_bytes)
     if topic.deleting and not topic.compacted and topic.retention_ms >= 0 and partitions > topic.partitions:
+        command = format_command("topic add-partitions", topic.name, options=["--to", str(partitions)])
         return (
             f"{fix}; or, if keys may change their partition and no stream reads the topic, spread new records while"
-            f" the old ones expire: redbroker topic add-partitions {topic.name} --to {partitions}"
+            f" the old ones expire: {command}"
         )
     return fix
