@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
-from redbroker.engine.quorum.cluster_node import NO_MASTER, build_required_config, read_myself, serves_slots
+from redbroker.engine.quorum.cluster_node import build_required_config, read_myself, serves_slots
 from redbroker.engine.redis.connection import CommandRejected, Connection, connected
 from redbroker.engine.redis.queries import ask, ask_allowing_errors
 from redbroker.engine.redis.target import Access
@@ -34,6 +34,9 @@ REDIRECTS_MAX = 3
 KILL_CLIENTS = ("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "yes")
 KILL_LINK = ("CLIENT", "KILL", "TYPE", "master")
 """A replica reports its name when it connects to its master."""
+TAKE_OVER = ("EVAL", "redis.set_repl(redis.REPL_NONE) return redis.call('CLUSTER', 'FAILOVER', 'TAKEOVER')", 0)
+"""In a takeover, Valkey deletes the keys that are left of a moved slot. Outside this script, it would replicate the
+command like a write, and the other replicas would take over, too, and crash. The deletions are still replicated."""
 
 
 class Fenced(Exception):
@@ -74,7 +77,7 @@ class Orders:
                     (nodes,) = await self._ask(connection, ("CLUSTER", "NODES"))
                     if read_myself(nodes).follows.isdisjoint(shard.copies):
                         raise ConnectionError(f"{order.copy} is a replica of another shard")
-                promote = ("CLUSTER", "FAILOVER", "TAKEOVER") if self._redis_cluster else ("REPLICAOF", "NO", "ONE")
+                promote = TAKE_OVER if self._redis_cluster else ("REPLICAOF", "NO", "ONE")
                 _, list_reply, _ = await self._run_transaction(
                     connection, key, shard.epoch, promote, write_list, KILL_CLIENTS
                 )
@@ -125,16 +128,17 @@ class Orders:
     async def _follow_in_cluster(self, connection: Connection, master: str) -> None:
         """Attach a replica in a Redis Cluster to `master` if it follows another node, and disconnect its clients.
 
-        If the server is still a master itself, it is not attached: Redis makes it a replica when it notices that its
-        slots have another master.
+        If the server is still a master with slots, it is not attached: Redis makes it a replica when it notices that
+        they have another master. But if some have moved to another shard, it can remain a master without slots.
 
         Nothing is attached either if `master` serves no slots. This may then be a late order of a former leader of the
         voters, and `master` a former master that lacks writes.
         """
         (nodes,) = await self._ask(connection, ("CLUSTER", "NODES"))
         (master_id,) = await ask(parse_address(master), self._access, ("CLUSTER", "MYID"), timeout_s=ORDER_S)
-        follows_another = read_myself(nodes).master not in (NO_MASTER, master_id.decode())
-        if follows_another and serves_slots(nodes, master_id):
+        myself = read_myself(nodes)
+        is_astray = not myself.slots and myself.master != master_id.decode()
+        if is_astray and serves_slots(nodes, master_id):
             await self._ask(connection, ("CLUSTER", "REPLICATE", master_id))
         await self._ask(connection, KILL_CLIENTS)
 
