@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.faults.checker import Policy
+from tests.system.faults.move_faults import MOVE_FAULTS
 from tests.system.faults.nemesis import FAULTS
 from tests.system.faults.report import page
 from tests.system.faults.run import LOADS, Outcome, Plan, run
@@ -43,11 +44,28 @@ def check_outcome(outcome: Outcome) -> None:
 @pytest.mark.long  # `make faults` does the same; the test with voters below is shorter
 @pytest.mark.timeout(180)
 def test_a_cluster_under_faults_loses_nothing_acknowledged(tmp_path: Path) -> None:
-    assert {name for names in ROUNDS for name in names} <= set(FAULTS)
+    assert {name for names in ROUNDS for name in names} <= set(FAULTS | MOVE_FAULTS)
     plan = Plan(rounds=ROUNDS, held_s=(0.5, 2.0), between_s=0.5, quiet_s=3.0, policy=POLICY)
     outcome = run(plan, tmp_path / "history.jsonl")
     check_outcome(outcome)
     assert outcome.verdict.counts["faults"] >= 9
+
+
+@pytest.mark.long
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("shards", [0, 2], ids=["cluster", "voters"])
+def test_each_fault_of_a_move_hits_one_and_loses_nothing_acknowledged(shards: int, tmp_path: Path) -> None:
+    rounds = [[name] for name in MOVE_FAULTS]
+    plan = Plan(shards=shards, moves=True, rounds=rounds, held_s=(0.5, 2.0), clients=LOADS["few"], rate=10)
+    outcome = run(plan, tmp_path / "history.jsonl")
+    check_outcome(outcome)
+    assert outcome.verdict.moves == {
+        "completed": 1,
+        "cancelled": 1,
+        "with a failover of the source": 2,
+        "with a failover of the target": 2,
+        "with a failover after the handover": 2,
+    }
 
 
 @pytest.mark.timeout(300)

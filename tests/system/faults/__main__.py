@@ -56,6 +56,7 @@ def long_run(
     lossy: Annotated[Lossy | None, typer.Option(help="Services on a storage that loses records.")] = None,
     mishaps: Annotated[bool, typer.Option("--mishaps", help="Four services with PostgreSQL, and mishaps.")] = False,
     elected: Annotated[bool, typer.Option("--elected", help="No workers; the elected process fails.")] = False,
+    moves: Annotated[bool, typer.Option("--moves", help="Only moves of slots, also with --voters.")] = False,
     alone: Annotated[bool, typer.Option("--alone", help="One fault at a time, to measure its pause.")] = False,
     watermark: Annotated[bool, typer.Option(help="Forbid reads of what a failover takes back.")] = True,
     load: Annotated[Load, typer.Option(help="Which clients work.")] = Load("all"),  # noqa: B008
@@ -70,7 +71,10 @@ def long_run(
     """Cause faults, or a rolling update; check the history, write the report."""
     if cache and voters:
         sys.exit("the servers of --voters evict nothing; fix: leave out --cache or --voters")
-    chooses_servers = any((single, voters, spare, sentinel, service, tier, cache, alone, old, load.value != "all"))
+    if moves and (single or sentinel or service):
+        sys.exit("--moves needs a Redis Cluster; fix: leave out --single, --sentinel and --service")
+    setups = (single, voters, spare, sentinel, service, tier, cache, moves)
+    chooses_servers = any((*setups, alone, old, load.value != "all"))
     if lossy and chooses_servers:
         sys.exit("--lossy has its own servers, clients and faults; fix: leave out the options that choose others")
     if mishaps and (lossy or chooses_servers):
@@ -100,6 +104,7 @@ def long_run(
         spare=spare or sentinel,
         sentinel=sentinel,
         alone=alone,
+        moves=moves,
         tier=tier,
         cache=cache,
         service=service,

@@ -177,6 +177,8 @@ class Checker:
                 self.verdict.add(op["name"], True, op["example"])
             case "fault", "invoke":
                 self.verdict.counts["faults"] += 1
+            case "move", "ok":
+                self.verdict.moves[op["ending"]] += 1
 
     def _take(self, log: FinalLog, records: list[list[Any]], name: str) -> None:
         for offset, epoch, value in records:

@@ -15,6 +15,7 @@ A line is one operation. Its clock is the system's monotonic one, which all proc
     {"by": "probe-0",  "f": "stable", "type": "ok", "log": …, "worker": …, "epoch": 3, "stable": 7, "high_watermark": 9}
     {"by": "member-0", "f": "delete", "type": "ok", "log": "t:0", "start": 40}     earlier records are deleted by now
     {"by": "nemesis",  "f": "fault", "type": "invoke" | "ok", "id": 7, "name": "kill-master", "target": "…"}
+    {"by": "nemesis",  "f": "move",  "type": "ok", "ending": "cancelled", "slots": [7, …], "kinds": ["groups", …]}
 
 A `transaction` line is written before the producer sends the request to commit or abort. The line of a chain also has
 its `group`, and `inputs`: for each output log, the log and the offsets that its values come from.

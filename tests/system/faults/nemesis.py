@@ -36,6 +36,8 @@ TOGETHER = [0, 1, 1, 1, 1, 2, 2, 3]
 """Numbers of faults in a round; a number that is listed twice is twice as likely."""
 TWO_COPIES = ("kill-master-and-replica", "split")
 """Faults of two copies of one partition. With min.insync.replicas=2 of three, they can lose records."""
+ALONE = ("kill-source-after-move", "kill-target-after-move")
+"""Faults that get a round of their own. A handover waits for no replica, so a second fault can lose records."""
 
 
 class Skipped(Exception):
@@ -118,10 +120,12 @@ class Nemesis:
 
     def choose(self) -> list[str]:
         """The faults of the next round, from a shuffled list, so that all occur equally often."""
-        names = []
+        names: list[str] = []
         for _ in range(self.random.choice(self.together)):
             if not self._deck:
                 self._deck = self.random.sample(sorted(self.faults), len(self.faults))
+            if self._deck[-1] in ALONE:
+                return names or [self._deck.pop()]
             names.append(self._deck.pop())
         return names
 
@@ -382,7 +386,7 @@ def isolate_worker(nemesis: Nemesis) -> Fault:
     return parted(nemesis, [victim.party], servers_except(nemesis), victim.address)
 
 
-# --- replicas, slots, scripts, memory, disk -------------------------------------------------------------------------
+# --- replicas, scripts, memory, disk --------------------------------------------------------------------------------
 
 
 @fault
@@ -422,25 +426,6 @@ def slow_replica(nemesis: Nemesis) -> Fault:
     hobbling = threading.Thread(target=hobble, daemon=True)
     hobbling.start()
     return Fault(victim.address, end)
-
-
-@fault
-def reshard(nemesis: Nemesis) -> Fault:
-    """A partition moves to another master under load: at once on Valkey 9, key by key elsewhere."""
-    cluster = nemesis.cluster()
-    slot = nemesis.any_slot()
-    source = cluster.master_of(slot)
-    others = [node for node in nemesis.world.masters() if node is not source]
-    if not others:
-        raise Skipped("no other master")
-    target = nemesis.random.choice(others)
-    if nemesis.world.valkey:
-        node = target.command("CLUSTER", "MYID").decode()
-        source.command("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", slot, slot, "NODE", node)
-    else:
-        for _ in cluster.migrate_key_by_key(slot, target):
-            pass
-    return Fault(f"slot {slot}: {source.address} to {target.address}")
 
 
 @fault

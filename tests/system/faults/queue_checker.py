@@ -51,7 +51,7 @@ if TYPE_CHECKING:
 
 HARMLESS = (
     "kill-member", "kill-streams", "pause-streams", "flush-scripts", "late-requests", "abandon-transaction", "reshard",
-    "kill-replica", "pause-replica", "slow-replica", "isolate-replica", "restart-replica",
+    "kill-replica", "pause-replica", "slow-replica", "isolate-replica", "restart-replica", "cancel-move",
     "update-app", "restore-app", "late-replies", "lose-replies", "break-connections", "jump-clock", "fill-memory",
 )  # fmt: skip
 """Faults that lose no locks."""

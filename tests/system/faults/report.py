@@ -161,6 +161,8 @@ def limit_of(timeline: Timeline, made: Made) -> float | None:
     """
     if made.name == "kill-worker":
         return 3.0
+    if made.name in ("reshard", "cancel-move"):
+        return 2.0
     if timeline.voters:
         return VOTERS_LIMITS_S.get(made.name)
     if timeline.node_timeout_s and made.name in (
@@ -264,7 +266,7 @@ def again(plan: Plan) -> str:
             *([] if plan.cluster else ["--single"]),
             *(["--voters"] if plan.shards else []),
             *(f"--{mode}" for mode in ("service", "cache", "spare", "sentinel") if getattr(plan, mode)),
-            *(["--tier"] if plan.tier else []),
+            *(f"--{mode}" for mode in ("tier", "moves", "alone") if getattr(plan, mode)),
             *([f"--shards {plan.shards}"] if plan.shards not in (0, SHARDS) else []),
             *([f"--lossy {plan.lossy}"] if plan.lossy else []),
             *([f"--release {plan.released.name}"] if plan.lossy and plan.released else []),
@@ -289,6 +291,8 @@ def conclusion(outcome: Outcome) -> str:
         f"{counts['faults']} faults, {work}",
         describe_promise(outcome.plan) if verdict.valid else f"ANOMALIES: {_listed(verdict.fatal())}",
     ]
+    if verdict.moves:
+        parts.append(f"moves of slots: {_listed(verdict.moves)}")
     if verdict.tolerated():
         parts.append(f"tolerated: {_listed(verdict.tolerated())}")
     parts += [f"{name} ended with {code}" for name, code in outcome.codes.items() if code != 0]
@@ -331,6 +335,8 @@ def page(outcome: Outcome) -> tuple[str, list[str]]:
     )
     bad = [f"{name} ended with {code}" for name, code in outcome.codes.items() if code != 0]
     notes = [*late, *bad, *(f"not made at times: {name}: {why}" for name, why in outcome.skipped.items())]
+    if verdict.moves:
+        notes.append(f"moves of slots: {_listed(verdict.moves)}")
     return (
         f"""<!doctype html><meta charset=utf-8><title>Faults, seed {plan.seed}</title><style>{STYLE}</style>
 <h1>Faults, seed {plan.seed}: {word}</h1>

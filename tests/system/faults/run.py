@@ -22,6 +22,7 @@ from tests.system.faults.cache import CACHE_OPTIONS, REWRITE_EARLY, a_cache
 from tests.system.faults.checker import Policy, Verdict, check
 from tests.system.faults.history import History, read_history, value_of
 from tests.system.faults.lossy import a_lossy_world
+from tests.system.faults.move_faults import MOVE_FAULTS
 from tests.system.faults.nemesis import FAULTS, MEMBER_FAULTS, STREAM_FAULTS, TWO_COPIES, Nemesis
 from tests.system.faults.place import BURIED, COPIES, JOBS, ORDERS, PAYMENTS, QUIET, RECEIPTS, REMOTE, TASKS
 from tests.system.faults.queue_clients import MEMBERS, describe_queue, prepare
@@ -144,6 +145,8 @@ class Plan:
     """With the clients `SERVICES`: how many services there are."""
     alone: bool = False
     """One fault at a time, which shows the pause of each."""
+    moves: bool = False
+    """Only the faults of `move_faults.py`. With voters, the masters then form a Redis Cluster."""
     workers: int = 2
     partitions: int = 6
     rate: float = 60.0
@@ -216,7 +219,7 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
     began = time.monotonic()
     services = draw_services(plan.seed, plan.draws, "redbroker") if plan.clients == SERVICES else []
     setup = {"cluster": plan.cluster, "shards": plan.shards, "workers": plan.workers, "binary": plan.binary}
-    setup |= {"spare": plan.spare, "sentinel": plan.sentinel, "service": plan.service}
+    setup |= {"spare": plan.spare, "sentinel": plan.sentinel, "service": plan.service, "redis_cluster": plan.moves}
     workers = History(history, "workers")
     version = plan.released or TODAY
     if plan.cache:
@@ -243,7 +246,7 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
         start_services(world, services, plan.rate, version)
         about = {"node_timeout_s": world.node_timeout_s, "server": server, "voters": world.voters}
         log.add("run", "ok", seed=plan.seed, service=plan.service, **about)
-        possible = VOTER_FAULTS if world.voters else FAULTS
+        possible = VOTER_FAULTS if world.voters else FAULTS | MOVE_FAULTS
         if plan.service:
             possible = SERVICE_FAULTS
         if ORDERS in names:
@@ -254,6 +257,8 @@ def run(plan: Plan, history: Path, faults: Callable[[Nemesis, Plan], None] = rou
             possible = {**possible, **TIER_FAULTS}
         if services:
             possible = {**possible, **PROCESS_FAULTS}
+        if plan.moves:
+            possible = MOVE_FAULTS
         loaded_topics = names | {service.name: service.handler.partitions for service in services}
         nemesis = Nemesis(world, log, plan.seed, loaded_topics, plan.held_s, possible)
         if plan.spare or plan.alone:

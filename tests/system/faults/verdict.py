@@ -24,6 +24,8 @@ class Verdict:
 
     findings: dict[tuple[str, bool], Finding] = field(default_factory=dict)
     counts: Counter[str] = field(default_factory=Counter)
+    moves: Counter[str] = field(default_factory=Counter)
+    """The number of moves of slots, by how they have ended."""
     notes: list[str] = field(default_factory=list)
 
     @property

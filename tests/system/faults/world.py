@@ -49,6 +49,12 @@ DURABLE = (
     *("--cluster-replica-validity-factor", "10", "--cluster-allow-replica-migration", "no"),
     *("--cluster-require-full-coverage", "no"),
 )  # as docs/guides/durability.md recommends
+VOTERS_CLUSTER = (
+    *("--cluster-replica-no-failover", "yes", "--cluster-allow-replica-migration", "no"),
+    *("--cluster-allow-reads-when-down", "yes", "--cluster-node-timeout", "15000"),
+    *("--repl-timeout", "10", "--repl-ping-replica-period", "2"),
+)  # as in docs/guides/quorum.md and deploy/quorum.yml
+DEBUG = ("--enable-debug-command", "local")  # to delay the handover of slots
 
 TIER_SETTINGS = {
     "REDBROKER_TIER_OBJECT_BYTES": "20000",
@@ -381,6 +387,7 @@ def a_world(
     *,
     cluster: bool = True,
     shards: int = 0,
+    redis_cluster: bool = False,
     sentinel: bool = False,
     spare: bool = False,
     workers: int = 2,
@@ -394,7 +401,7 @@ def a_world(
 ) -> Iterator[World]:
     """Start three masters with a replica each, or one master with one, and workers.
 
-    `shards`: so many masters with two replicas each, and three voters.
+    `shards`: so many masters with two replicas each, and three voters. `redis_cluster`: these form a Redis Cluster.
     `sentinel`: one master with two replicas, and three Sentinels. `spare`: two replicas per master of the cluster.
     `apart`: in a network of their own, if this is allowed.
     `tier`: with an S3 server for tiered topics, behind a proxy that can fail.
@@ -431,11 +438,13 @@ def a_world(
             storage = stack.enter_context(a_service(*options, binary=binary, prepare=prepare))
             stack.enter_context(mock.patch.dict(os.environ, REDBROKER_REPLICAS="1"))
         elif shards:
-            storage = Shards(stack.enter_context(a_quorum(3, shards, 3, 2, binary=binary, prepare=prepare)))
+            extra = (*VOTERS_CLUSTER, *DEBUG) if redis_cluster else ()
+            quorum = a_quorum(3, shards, 3, 2, *extra, redis_cluster=redis_cluster, binary=binary, prepare=prepare)
+            storage = Shards(stack.enter_context(quorum))
         elif sentinel:
             storage = stack.enter_context(watched(*options, binary=binary, prepare=prepare))
         elif cluster:
-            storage = stack.enter_context(a_cluster(3, 1 + spare, *options, binary=binary, prepare=prepare))
+            storage = stack.enter_context(a_cluster(3, 1 + spare, *options, *DEBUG, binary=binary, prepare=prepare))
         else:
             master = Server(*options, binary=binary)
             replica = Server("--replicaof", f"127.0.0.1 {master.port}", *options, binary=binary)
