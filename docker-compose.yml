@@ -17,7 +17,7 @@
 name: redbroker
 
 x-valkey: &valkey
-  image: valkey/valkey:8.1-alpine
+  image: valkey/valkey:9.1-alpine
   restart: unless-stopped
   entrypoint: [sh, -c]
   # Nodes announce names, not addresses, because addresses can change when a container restarts.
@@ -58,7 +58,7 @@ services:
   valkey-6: {<<: *valkey, hostname: valkey-6, volumes: ["valkey-6:/data"]}
 
   cluster-init:
-    image: valkey/valkey:8.1-alpine
+    image: valkey/valkey:9.1-alpine
     entrypoint: [sh, /cluster-init.sh]
     environment:
       NODES: valkey-1:6379 valkey-2:6379 valkey-3:6379 valkey-4:6379 valkey-5:6379 valkey-6:6379

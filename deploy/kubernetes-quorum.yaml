@@ -54,7 +54,7 @@ spec:
         command: [valkey-server]
         env:
         - {name: MAXMEMORY, value: 2gb}
-        image: valkey/valkey:8.1-alpine
+        image: valkey/valkey:9.1-alpine
         name: valkey
         ports:
         - {containerPort: 6379, name: redis}

@@ -10,7 +10,7 @@
 name: redbroker-quorum
 
 x-copy: &copy
-  image: valkey/valkey:8.1-alpine
+  image: valkey/valkey:9.1-alpine
   restart: unless-stopped
   # After a start, a copy waits until the voters name its master. Otherwise it could replace newer data by its own.
   command: >-

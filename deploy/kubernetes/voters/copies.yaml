@@ -28,7 +28,7 @@ spec:
           labelSelector: {matchLabels: {app: valkey}}
       containers:
         - name: valkey
-          image: valkey/valkey:8.1-alpine
+          image: valkey/valkey:9.1-alpine
           command: [valkey-server]
           # After a start, a copy waits until the voters name its master. Otherwise it could replace newer data by its
           # own.

@@ -33,6 +33,10 @@ build() {
     # One Debian replaces the base images that the project uses.
     local servers=valkey-server,valkey-tools,prometheus,prometheus-alertmanager
     bootstrap "python3-venv,python3-dev,python-is-python3,$servers" "$home/base.tar"
+    # Debian has Valkey 8. The server of the other tests has the version of the compose file, and is first on the PATH.
+    local valkey
+    valkey=$(cd "$project" && .venv/bin/python -c 'from tests.support import servers; print(servers.valkey_binary())')
+    tar --append --file "$home/base.tar" --directory "${valkey%/*}" --transform 's,^,./usr/local/bin/,' valkey-server
 }
 
 load() { # options of `docker import`, then the image's name
@@ -55,7 +59,7 @@ up() {
     for _ in {1..60}; do in_engine docker info >/dev/null 2>&1 && break; sleep 1; done
     [ "$home/ready" -nt "$0" ] && return
     load --change 'CMD ["python3"]' python:3.13-slim
-    load --change 'WORKDIR /data' valkey/valkey:8.1-alpine
+    load --change 'WORKDIR /data' valkey/valkey:9.1-alpine
     load --change 'WORKDIR /prometheus' --change 'ENTRYPOINT ["prometheus"]' \
         --change 'CMD ["--config.file=/etc/prometheus/prometheus.yml", "--storage.tsdb.path=/prometheus"]' \
         prom/prometheus:v3.13.5
