@@ -159,8 +159,9 @@ class Presence:
         keys = GroupKeys(self._shares.prefix, group)
         named_ids = (member_id, *other_ids) if holder.startswith(SUBSCRIBER) else other_ids
         channels = [_format_channel(keys, named_id) for named_id in named_ids]
-        script_keys = (keys.presence, keys.head, keys.sessions, keys.beats, keys.limits, *channels)
-        args = (action, member_id, holder, era, int(self._is_embedded), member_count, *named_ids)
+        optional_keys = () if action == "probe" else (keys.head, keys.sessions, keys.beats, keys.limits)
+        script_keys = (keys.presence, *optional_keys, *channels)
+        args = (action, member_id, holder, era, int(self._is_embedded), member_count, len(channels))
         return self._groups.run(group, "presence", script_keys, args)
 
     async def close(self) -> None:

@@ -7,24 +7,24 @@
 --   +<token>    a connection to a worker
 --   -           a connection to a worker, which the client has closed
 --
--- A call can test only the subscribers that it names: the last keys are the channels of the `named_id`s. So a call that
--- takes a sample returns the subscribers in it, for the next call. `action` is one of
+-- A call can test only the members that it names: its last `named_count` keys are their channels. So a call that takes
+-- a sample returns the subscribers in it, for the next call. A probe has no optional keys. `action` is one of
 --
 --   check     The member is present with `holder`, which is empty if it has no connection. The reply has: is_present,
 --             has_peers, the epoch of the group, the era, the absent members, and the untested ones. It looks at the
---             `named_id`s and at a random sample, so a call costs the same in a large group, where more members check
---   test      Returns the `named_id`s that are absent in `known_era`
+--             named ones and at a random sample, so a call costs the same in a large group, where more members check
+--   test      Returns the named ones that are absent in `known_era`
 --   probe     Shows the `member_count` members of the connection `holder` whether they need a check. It looks at as
 --             many entries as their checks would, but tests each connection once, and writes nothing. The reply has
 --             the era, which is empty if `holder` has closed, the members that may be absent, and those to name next
---   expire    Ends the sessions and permits of the `named_id`s that are still absent in `known_era`, and returns their
+--   expire    Ends the sessions and permits of the named ones that are still absent in `known_era`, and returns their
 --             ids. Their entries stay until the caller has done the rest, so another one can repeat it
 --   close     The client has closed the connection `holder`
 --   forget    Deletes the entry of the member
 --
--- KEYS     presence head sessions beats limits
--- ARGV     action member_id holder known_era is_embedded:int member_count:int
--- REST     named_id
+-- KEYS     presence
+-- OPTIONAL head sessions beats limits
+-- ARGV     action member_id holder known_era is_embedded:int member_count:int named_count:int
 -- RETURNS  value...
 -- USES     clock allow_when_full
 
@@ -33,9 +33,12 @@ local SAMPLE_SIZE = 8
 local FORGOTTEN_MS = 120000 -- an entry without a session and without a check for so long is deleted
 local NOT_PRESENT = {0, 0, 0, '', {}, {}}
 
+local named_ids = {}
 local channels = {} -- by member id
-for i = REST, #ARGV do
-  channels[ARGV[i]] = KEYS[#KEYS - #ARGV + i]
+for i = 1, named_count do
+  local channel = KEYS[#KEYS - named_count + i]
+  named_ids[i] = string.sub(channel, #presence + 2)
+  channels[named_ids[i]] = channel
 end
 
 -- Returns the era, the holder and the time in an entry; nil for any other value.
@@ -71,8 +74,7 @@ local function is_subscriber(entry_holder) return string.sub(entry_holder, 1, 1)
 -- subscribers with an empty message.
 local function has_closed(id, entry_holder)
   if not is_subscriber(entry_holder) then return entry_holder == CLOSED end
-  local channel = channels[id]
-  return redis.call('SPUBLISH', channel, '') == 0
+  return redis.call('SPUBLISH', channels[id], '') == 0
 end
 
 -- Returns the run id of this server. It is empty if scripts may not read it, and for the embedded server: that dies
@@ -126,7 +128,7 @@ local function check()
   local absent_ids = {}
   local untested_ids = {}
   local entries = sample_entries()
-  local other_ids = {unpack(ARGV, REST)}
+  local other_ids = {unpack(named_ids)}
   for id in pairs(entries) do
     other_ids[#other_ids + 1] = id
   end
@@ -151,8 +153,7 @@ end
 
 local function list_absent()
   local absent_ids = {}
-  for i = REST, #ARGV do
-    local id = ARGV[i]
+  for _, id in ipairs(named_ids) do
     if is_absent(id, redis.call('HGET', presence, id), known_era) then absent_ids[#absent_ids + 1] = id end
   end
   return absent_ids
@@ -161,7 +162,7 @@ end
 -- Returns, by holder, whether the connections of the named members have closed. Adds the closed ones to `entries`.
 local function test_named(entries)
   local is_closed = {[holder] = false, [CLOSED] = true}
-  for id in pairs(channels) do
+  for _, id in ipairs(named_ids) do
     local is_gone = id ~= member_id and has_closed(id, SUBSCRIBER)
     if is_gone then entries[id] = redis.call('HGET', presence, id) end
     local _, entry_holder = split_entry(entries[id])
