@@ -272,7 +272,7 @@ def parse_cluster_topology(
         shards = read_cluster_shards(shards_reply)
     topology = read_cluster_slots(slots_reply, address, epoch, shards)
     if not topology.masters:
-        raise ConnectionError("its cluster serves no slots yet")
+        raise ConnectionError("its cluster serves no slots yet, or it was removed from its cluster")
     has_all_nodes = isinstance(nodes_reply, bytes) or not needs_node_list(info_reply, shards_reply)
     return replace(topology, lists_all_nodes=has_all_nodes and info.get("cluster_state") == "ok")
 

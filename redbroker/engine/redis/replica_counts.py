@@ -26,7 +26,6 @@ from redbroker.engine.poll_interval import IntervalMultiplier, get_default_multi
 from redbroker.engine.redis.checks import describe_missing_replicas
 from redbroker.engine.redis.replica_names import check_replica_names
 from redbroker.engine.redis.replicas import parse_replication_clients
-from redbroker.engine.redis.routing.shard_members import ShardMembers
 from redbroker.engine.scripts import script
 from redbroker.engine.slots import SLOTS
 
@@ -57,7 +56,6 @@ class ReplicaCounts:
         self._interval_s = settings.metadata_refresh_ms / 1000
         self.interval_multiplier: IntervalMultiplier = get_default_multiplier
         self._count_by_node: dict[str, int] = {}  # by node id of a master or replica: the replicas of its master
-        self._shard_members = ShardMembers()
         self._recognized: set[Names] = set()  # connected clients that have answered that they are replicas
         self._stored_count = 0  # the most ever seen, from Redis
         self._is_counting = settings.replicas is None and not storage.service
@@ -144,8 +142,7 @@ class ReplicaCounts:
         self._update_recognized(topology)
         believes_cluster = topology.cluster and topology.lists_unreachable
         if believes_cluster:
-            self._shard_members.update(topology)
-            counts = self._shard_members.count_replicas(topology)
+            counts = self._storage.masters.shard_members.count_replicas(topology)
             self._storage.masters.replica_counts = {master.address: count for master, count in counts.items()}
         else:
             counts = {master: max(self._count_replicas(master), self._stored_count) for master in topology.masters}
@@ -221,7 +218,9 @@ class ReplicaCounts:
                 log.warning(str(finding))
         for master in topology.masters:
             if master.address in missing_before and master.address not in self._missing:
-                log.info("%s: all replicas are connected again.", master.address)
+                _, expected_before = missing_before[master.address]
+                if master.replicas >= expected_before:  # otherwise the missing ones were removed
+                    log.info("%s: all replicas are connected again.", master.address)
 
     def _count_unverified(self, master: Master) -> int:
         """Return how many connected clients of a master have never confirmed that they are replicas."""

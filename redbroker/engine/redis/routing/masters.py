@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable
 
@@ -14,11 +15,13 @@ from redbroker.engine.redis.in_sync_pipeline import InSyncPipeline
 from redbroker.engine.redis.routing.new_replicas import mark_loading_replicas
 from redbroker.engine.redis.routing.node import Node
 from redbroker.engine.redis.routing.route_table import RouteTable
+from redbroker.engine.redis.routing.shard_members import ShardMembers
 from redbroker.engine.redis.target import Target
-from redbroker.engine.redis.topology import Topology
+from redbroker.engine.redis.topology import Master, Topology
 from redbroker.engine.storage import Address
 
 REFRESH_INTERVAL_S = 0.2
+OWN_TOPOLOGY_S = 1.0
 IDLE_SILENCE_S = 25.0
 """Proxies often close a connection after 30 s without a command."""
 IDLE_SILENCE_SEVERAL_S = 50.0
@@ -44,6 +47,7 @@ class Masters:
         """Whether more than one master serves slots."""
         self.unnamed_reason = ""
         """Why acks=all counts every replication client as a replica. Empty: replicas are recognized by name."""
+        self.shard_members = ShardMembers()
         self.replica_counts: dict[Address, int] = {}
         """How many replicas each master has, with the missing ones. Empty unless a Redis Cluster decides that."""
         self.refresh_task: asyncio.Task[None] | None = None
@@ -132,8 +136,12 @@ class Masters:
         number = self._begun_count
         try:
             topology = await self._read_topology()
-            if topology is not None and number > self._applied_number:
+            if topology is None:
+                return
+            own_topologies = await self._ask_masters(self.shard_members.find_masters_to_ask(topology))
+            if number > self._applied_number:
                 self._applied_number = number
+                self.shard_members.remove_departed(own_topologies)
                 self.apply(topology)
             self._last_refresh_error = ""
         except KafkaError as error:
@@ -162,6 +170,14 @@ class Masters:
                 return None
         return await mark_loading_replicas(topology, known, self._target.access)
 
+    async def _ask_masters(self, masters: list[Master]) -> dict[str, Topology]:
+        """Return the topology that each of these masters reports, by its node id. Those that fail are missing."""
+        topologies = {}
+        for master in masters:
+            with contextlib.suppress(OSError, KafkaError):
+                topologies[master.node_ids[0]] = await ask_node(master.address, self._target.access, OWN_TOPOLOGY_S)
+        return topologies
+
     # --- using a topology ----------------------------------------------------------------------------------------
 
     def apply(self, topology: Topology) -> None:
@@ -175,6 +191,8 @@ class Masters:
         if topology.cluster != self.topology.cluster:
             log.info("Redis is %s now.", "a cluster" if topology.cluster else "a single server")
         self.topology = topology
+        if topology.cluster:
+            self.shard_members.add_listed(topology)
         for refresh_callback in self._refresh_callbacks:
             refresh_callback(topology)
         self._nodes_to_close = [node for node in self._nodes_to_close if not node.has_ended()]
@@ -210,7 +228,8 @@ class Masters:
             if isinstance(node.acked, InSyncPipeline):
                 node.acked.use_copy_list(topology.copies_key(master.address))
             elif not self.unnamed_reason:
-                node.set_replicas(master.named_replicas, are_all=topology.lists_all_nodes)
+                are_all = topology.lists_all_nodes and self.shard_members.are_all_listed(master)
+                node.set_replicas(master.named_replicas, are_all=are_all)
             for first_slot, last_slot in master.ranges:
                 routes.set_owner(first_slot, last_slot, node)
         routes.rebuild()

@@ -8,12 +8,16 @@ forgotten it. One that has crashed or is cut off still counts, because it can re
     b                    d, replicas e c    c has moved       b 1   d 2
     b                    d, replicas e c    a is forgotten    b 0   d 2
 
+Any server can report a new replica, but only its own master is believed that one has left. Another server may never
+have known it, for example if it has joined after the replica has crashed.
+
 Redis 7.0 does not report to which shard a replaced master belongs, or a replica that still follows that one. So this is
 remembered.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from redbroker.engine.redis.topology import Master, Topology
@@ -34,21 +38,38 @@ class ShardMembers:
         self._shard_by_node: dict[str, Shard] = {}
         self._dead_at_start: frozenset[str] = frozenset()  # replaced masters whose shards this process never saw
 
-    def update(self, topology: Topology) -> None:
-        """Add the replicas that have their first copy, and remove those that have moved or were forgotten."""
+    def add_listed(self, topology: Topology) -> None:
+        """Add the masters of a topology, and their replicas that have their first copy."""
         if not self._shard_by_node:
             self._dead_at_start = frozenset(topology.dead_masters)
-        shard_by_node = {} if topology.lists_all_nodes else dict(self._shard_by_node)
-        for master in topology.masters:
-            shard = self._build_shard(master, topology)
-            shard_by_node.update(dict.fromkeys((*master.node_ids, *shard.members), shard))
-        self._shard_by_node = shard_by_node
-        self._dead_at_start = self._dead_at_start.difference(shard_by_node)
-        if topology.lists_all_nodes:
-            self._dead_at_start &= frozenset().union(*topology.empty_shards)
+        shards = {master: self._extend_shard(master) for master in topology.masters}
+        for master, shard in shards.items():
+            self._shard_by_node.update(dict.fromkeys(master.node_ids, shard))
+        self._dead_at_start = self._dead_at_start.difference(self._shard_by_node)
+
+    def find_masters_to_ask(self, topology: Topology) -> list[Master]:
+        """Return the masters that seem to have lost a member. `remove_departed` needs their own topologies."""
+        if self._find_forgotten_masters(topology):
+            return list(topology.masters)
+        return [master for master in topology.masters if self._find_departed(master, topology)]
+
+    def remove_departed(self, own_topologies: Mapping[str, Topology]) -> None:
+        """Remove the members that have left, by what each master reports itself. The keys are node ids."""
+        for master_id, topology in own_topologies.items():
+            for master in topology.masters:
+                if master.node_ids[0] == master_id and (departed := self._find_departed(master, topology)):
+                    shard = self._shard_by_node[master_id]
+                    self._shard_by_node[master_id] = Shard(shard.members - departed, shard.masters - departed)
+        forgotten = [self._find_forgotten_masters(topology) for topology in own_topologies.values()]
+        if forgotten:
+            self._dead_at_start -= frozenset.intersection(*forgotten)
+
+    def are_all_listed(self, master: Master) -> bool:
+        """Return whether a master of the last `add_listed` has no members but those in that topology."""
+        return self._shard_by_node[master.node_ids[0]].members.issubset(master.node_ids)
 
     def count_replicas(self, topology: Topology) -> dict[Master, int]:
-        """Return the number of replicas of each master in the topology of the last `update`."""
+        """Return the number of replicas of each master in the topology of the last `add_listed`."""
         counts = {master: len(self._shard_by_node[master.node_ids[0]].members) - 1 for master in topology.masters}
         # A dead master may return as a replica of any other. So each is added where there are the fewest.
         counts_after_return = sorted(counts.values())
@@ -57,24 +78,28 @@ class ShardMembers:
             counts_after_return.sort()
         return {master: max(count, counts_after_return[0]) for master, count in counts.items()}
 
-    def _build_shard(self, master: Master, topology: Topology) -> Shard:
+    def _extend_shard(self, master: Master) -> Shard:
         master_id = master.node_ids[0]
         listed = frozenset(master.node_ids)
         before = self._shard_by_node.get(master_id)
         if before is None:  # a replica that loads may have had the data before
             return Shard(members=listed, masters=frozenset({master_id}))
-        without_first_copy = master.loading_ids - before.members - self._dead_at_start
-        missing = before.members - listed
-        if topology.lists_all_nodes:
-            missing &= _find_displaced(topology, before.masters)
-        members = (listed - without_first_copy) | missing
-        return Shard(members, masters=(before.masters & members) | {master_id})
+        without_first_copy = master.loading_ids - self._dead_at_start
+        return Shard(members=before.members | (listed - without_first_copy), masters=before.masters | {master_id})
 
+    def _find_departed(self, master: Master, topology: Topology) -> frozenset[str]:
+        """Return the members of a master's shard that a topology has with another master, or not at all."""
+        shard = self._shard_by_node.get(master.node_ids[0])
+        if shard is None or not topology.lists_all_nodes:
+            return frozenset()
+        displaced = {*topology.dead_masters, *topology.nodes_without_shard}  # by a failover
+        for node_ids in topology.empty_shards:
+            if not node_ids.isdisjoint(shard.masters):
+                displaced |= node_ids
+        return shard.members.difference(master.node_ids, displaced)
 
-def _find_displaced(topology: Topology, former_masters: frozenset[str]) -> set[str]:
-    """Return the nodes that the cluster knows, and that a failover may have left outside of their shard."""
-    displaced = {*topology.dead_masters, *topology.nodes_without_shard}
-    for node_ids in topology.empty_shards:
-        if not node_ids.isdisjoint(former_masters):
-            displaced |= node_ids
-    return displaced
+    def _find_forgotten_masters(self, topology: Topology) -> frozenset[str]:
+        """Return the masters that were dead at the start, and that a topology does not have any more."""
+        if not topology.lists_all_nodes:
+            return frozenset()
+        return self._dead_at_start.difference(*topology.empty_shards, *(master.node_ids for master in topology.masters))

@@ -69,13 +69,19 @@ class TopologyCheck:
         is_unchanged, reported = await asyncio.gather(
             self._are_masters_unchanged(known, reconnect=known.follows_address), self._read_slots(known)
         )
-        if not is_unchanged or reported is None or reported.epoch != known.epoch or find_new_replicas(reported, known):
+        if not is_unchanged or reported is None or self._needs_discovery(reported, known):
             self._idleness.wake_soon()
             await self._masters.refresh()
             return True
         if reported != known and self._masters.topology is known:  # otherwise a discovery has been faster
             self._masters.apply(reported)
         return False
+
+    def _needs_discovery(self, reported: Topology, known: Topology) -> bool:
+        """Return whether one server reports a change that others must confirm: of masters, or of their replicas."""
+        if reported.epoch != known.epoch or find_new_replicas(reported, known):
+            return True
+        return bool(self._masters.shard_members.find_masters_to_ask(reported))
 
     async def _are_masters_unchanged(self, topology: Topology, *, reconnect: bool) -> bool:
         """Ask all masters, and return whether each reply fits the topology and the reply before it."""

@@ -13,15 +13,16 @@ from redbroker import Producer
 from redbroker.base.errors import ErrorCode
 from redbroker.engine import Engine
 from redbroker.engine.redis import replicas_in_sync
+from redbroker.engine.redis.discovery import ask_node
 from redbroker.engine.redis.replicas import Replica
 from redbroker.engine.redis.routing.shard_members import ShardMembers
 from redbroker.engine.redis.topology import Master, Topology
 from redbroker.engine.slots import SLOTS
-from redbroker.engine.storage import Address
+from redbroker.engine.storage import Address, parse_address
 from redbroker.settings.config import Settings
-from tests.engine.redis.replicated import BINARIES, SLOW_BINARIES, accepted, put, rejected
+from tests.engine.redis.replicated import BINARIES, NEEDS_REDIS, SLOW_BINARIES, accepted, put, rejected
 from tests.support.clusters import a_cluster
-from tests.support.servers import Server, wait_until
+from tests.support.servers import Server, redis_binary, wait_until
 from tests.support.waiting import until
 
 NO_FAILOVERS = ("--cluster-node-timeout", "15000")  # none by a busy machine
@@ -33,8 +34,11 @@ class Topologies:
     def __init__(self) -> None:
         self._members = ShardMembers()
 
-    def see(self, *shards: str, lost: str = "", empty: str = "", is_cut_off: bool = False) -> list[int]:
-        """The count of each master after a new topology. `lost` are dead masters, `empty` is a shard without slots."""
+    def see(self, *shards: str, lost: str = "", empty: str = "", by: str = "abcdefg") -> list[int]:
+        """The count of each master after a new topology, which is also reported `by` these masters.
+
+        `lost` are dead masters, and `empty` is a shard without slots.
+        """
         masters = []
         for number, shard in enumerate(shards):
             nodes = tuple(shard.replace("~", "").replace(" ", ""))
@@ -45,9 +49,11 @@ class Topologies:
             masters=tuple(masters),
             dead_masters=tuple(lost),
             empty_shards=frozenset(map(frozenset, [*lost, empty])),
-            lists_all_nodes=not is_cut_off,
+            lists_all_nodes=True,
         )
-        self._members.update(topology)
+        asked_ids = [master.node_ids[0] for master in self._members.find_masters_to_ask(topology)]
+        self._members.remove_departed({node_id: topology for node_id in asked_ids if node_id in by})
+        self._members.add_listed(topology)
         return list(self._members.count_replicas(topology).values())
 
 
@@ -70,10 +76,10 @@ def test_a_replica_that_serves_a_master_without_slots_is_not_missing() -> None:
     assert topologies.see("a", empty="b") == [0]
 
 
-def test_a_server_that_is_cut_off_cannot_lower_a_count() -> None:
+def test_only_its_own_master_can_lower_a_count() -> None:
     topologies = Topologies()
     assert topologies.see("a bc") == [2]
-    assert topologies.see("a b", is_cut_off=True) == [2]
+    assert topologies.see("a b", by="") == [2]
     assert topologies.see("a b") == [1]
 
 
@@ -169,6 +175,28 @@ async def test_a_replica_that_has_missed_a_failover_is_still_awaited(binary: str
             for node in (master, successor):
                 node.command("CLUSTER", "FORGET", crashed_id)
             await accepted(engine)
+
+
+@pytest.mark.slow
+@NEEDS_REDIS
+async def test_a_crashed_replica_is_awaited_although_another_master_does_not_know_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with a_cluster(2, 1, *NO_FAILOVERS, binary=redis_binary()) as cluster:
+        master, other_master, replica, _ = cluster.nodes
+        replica_id = read_id(replica)
+        other_address = parse_address(other_master.address)
+        async with Engine.open(Settings(storage_url=master.url)) as engine:
+            monkeypatch.setattr(
+                "redbroker.engine.redis.routing.masters.discover",
+                lambda target, _: ask_node(other_address, target.access),
+            )
+            replica.kill()
+            other_master.command("CLUSTER", "FORGET", replica_id)  # later servers would pass this on
+            await engine.storage.masters.refresh()
+            assert engine.durability.replicas(0) == 1
+            master.command("CLUSTER", "FORGET", replica_id)
+            await until(lambda: engine.durability.replicas(0) == 0, 30)
 
 
 @pytest.mark.slow
