@@ -12,6 +12,7 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
 import textwrap
 import time
 from collections.abc import Iterator
@@ -24,14 +25,16 @@ from tests.support.servers import Server, redis_binary, wait_until
 from tests.support.traffic import LARGE_TOPIC
 from tests.support.traffic_checker import Traffic
 
-pytestmark = [pytest.mark.long, pytest.mark.needs("redis-server", "redis-cli"), pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.long, pytest.mark.needs("redis-server", "redis-cli"), pytest.mark.timeout(1800)]
 
 GUIDES = Path(__file__).parents[2] / "docs" / "guides"
 MB = 1_000_000
 SMALL_MB = 20
 LARGE_MB = int(os.environ.get("PARTITION_MB", "1000"))
 WAIT_S_MAX = 2.0
-COMMAND_S_MAX = 400
+COMMAND_S_MAX = 900
+MEMORY_FOLDER = "/dev/shm" if sys.platform == "linux" else None
+"""It has the files in which servers keep their slots, because older servers flush these for each slot that moves."""
 RESTART = "restart as a cluster"
 SHARED_MACHINE = """
 appendfsync everysec
@@ -79,7 +82,9 @@ def choose_moves() -> Moves:
 class Operator:
     """Does what the page says, with a server for each name in it. `cleanup` stops them."""
 
-    def __init__(self, cleanup: contextlib.ExitStack, password: str = "") -> None:
+    def __init__(self, logs: Path, cleanup: contextlib.ExitStack, password: str = "") -> None:
+        self._logs = logs
+        self._slot_files = cleanup.enter_context(tempfile.TemporaryDirectory(dir=MEMORY_FOLDER))
         addresses, self._functions = read_blocks("Before you begin")
         self._config, _ = read_blocks("Redis for production", page="redis.md")
         self._variables = {"PATH": f"{os.environ['PATH']}:{Path(sys.executable).parent}"}
@@ -104,7 +109,8 @@ class Operator:
                 server.binary,
                 str(config_file),
                 *("--port", str(server.port), "--bind", "127.0.0.1", "--unixsocket", server.socket_path),
-                *("--dir", str(server.directory), "--logfile", str(server.directory / "log")),
+                *("--dir", str(server.directory), "--logfile", str(self._logs / f"server-{name}.txt")),
+                *("--cluster-config-file", f"{self._slot_files}/{name}.conf"),
             ]
             server.start()
 
@@ -187,7 +193,7 @@ def test_one_server_grows_to_four_masters_and_shrinks_to_three(tmp_path: Path, c
     moves = choose_moves()
     large_bytes = MB * (LARGE_MB if moves.atomic else SMALL_MB)
 
-    operator = Operator(cleanup)
+    operator = Operator(tmp_path, cleanup)
     operator.start("A")
     traffic = Traffic(operator.servers["A"].url, tmp_path, large_bytes, cleanup)
     traffic.start()
@@ -213,7 +219,7 @@ def test_one_server_grows_to_four_masters_and_shrinks_to_three(tmp_path: Path, c
     with steps.measure("remove the fourth master"):
         operator.run(remove_fourth_master)
         operator.stop("D2", "D")
-        print(operator.run(run_doctor))
+        operator.run(run_doctor)
 
     traffic.finish_and_check()
     assert [operator.servers[name].info("connected_slaves") for name in "ABC"] == ["1", "1", "1"]
@@ -232,7 +238,7 @@ def test_a_server_with_a_replica_and_a_password_grows(tmp_path: Path, cleanup: c
     _, remove_fourth_master = read_blocks("Remove a master")
     moves = choose_moves()
 
-    operator = Operator(cleanup, password="secret")
+    operator = Operator(tmp_path, cleanup, password="secret")
     master = operator.servers["A"]
     replica = operator.servers["A2"]
     operator.start("A")

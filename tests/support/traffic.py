@@ -24,7 +24,7 @@ ROUND_DELAY_S = 0.2
 FAILS_EVERY = 5
 ABORTS_EVERY = 4
 CUSTOMERS = 24
-FILLER_BYTES = 10_000
+FILLER_BYTES = 100_000
 LARGE_TOPIC = "clicks-6"
 """Its only partition has a low slot, and a rebalance takes the lowest slots of a master."""
 
@@ -80,9 +80,11 @@ async def send_mail(number: int) -> None:
 
 
 async def fill(count: int) -> None:
-    async with app.sending():
-        for first in range(0, count, 100):
-            await asyncio.gather(*(clicks.send(build_filler(number)) for number in range(first, first + 100)))
+    filling_app = RedBroker(compression="none")  # attempts to compress would take most of the time
+    topic = filling_app.topic(LARGE_TOPIC, value=bytes, partitions=1)
+    async with filling_app.sending():
+        for number in range(count):
+            await topic.send(build_filler(number))
 
 
 async def keep_sending(kind: str, send: Callable[[int], Awaitable[object]], per_round: int) -> None:

@@ -22,7 +22,7 @@ from tests.support.traffic import CUSTOMERS, FAILS_EVERY, FILLER_BYTES, LARGE_TO
 from tests.support.worker_process import WorkerProcess
 
 KINDS = ("order", "click", "job", "payment")
-WAIT_S = 120
+WAIT_S = 300
 
 
 class Traffic:
