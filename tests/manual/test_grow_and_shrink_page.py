@@ -16,6 +16,7 @@ import tempfile
 import textwrap
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -67,16 +68,22 @@ def choose_moves() -> Moves:
     """Return the commands that the page has for the server on the PATH."""
     banner = subprocess.check_output(["redis-server", "--version"], text=True)
     [(major, minor)] = re.findall(r" v=(\d+)\.(\d+)", banner)
+    _, to_three, _ = read_blocks("Grow to three masters")
+    _, to_four = read_blocks("Add a master")
+    back_to_three, _ = read_blocks("Remove a master")
+    blocks = [to_three, to_four, back_to_three]
     if banner.startswith("Valkey"):
-        _, to_three, _ = read_blocks("Grow to three masters")
-        _, to_four = read_blocks("Add a master")
-        back_to_three, _ = read_blocks("Remove a master")
-        return Moves(to_three, to_four, back_to_three, atomic=True)
+        return Moves(*blocks, atomic=True)
     if (int(major), int(minor)) >= (8, 4):
         function, *calls = read_blocks("Move slots on Redis 8.4 or later")
-        return Moves(*(function + call for call in calls), atomic=True)
+        return Moves(*map(replace_rebalance, blocks, [function + call for call in calls]), atomic=True)
     spread, empty = read_blocks("Move slots on older servers")
-    return Moves(spread, spread, empty, atomic=False)
+    return Moves(*map(replace_rebalance, blocks, [spread, spread, empty]), atomic=False)
+
+
+def replace_rebalance(block: str, commands: str) -> str:
+    [line] = re.findall(r"^valkey-cli .*\n", block, re.M)
+    return block.replace(line, commands)
 
 
 class Operator:
@@ -179,6 +186,11 @@ class Steps:
         print(f"    took {time.monotonic() - start_s:.0f} s; longest wait {wait_s:.2f} s ({write})", flush=True)
 
 
+def can_fail_over(replica: Server) -> bool:
+    _, value = replica.command("CONFIG", "GET", "cluster-replica-no-failover")
+    return value == b"no"
+
+
 @pytest.fixture
 def cleanup() -> Iterator[contextlib.ExitStack]:
     with contextlib.ExitStack() as stack:
@@ -223,6 +235,7 @@ def test_one_server_grows_to_four_masters_and_shrinks_to_three(tmp_path: Path, c
 
     traffic.finish_and_check()
     assert [operator.servers[name].info("connected_slaves") for name in "ABC"] == ["1", "1", "1"]
+    assert all(can_fail_over(operator.servers[name]) for name in ("A2", "B2", "C2"))
     if moves.atomic:
         slow_steps = {name for name, wait_s in steps.longest_waits.items() if wait_s > WAIT_S_MAX}
         assert slow_steps <= {RESTART}, f"nothing is lost or doubled, but writes have waited: {steps.longest_waits}"
@@ -265,3 +278,24 @@ def test_a_server_with_a_replica_and_a_password_grows(tmp_path: Path, cleanup: c
         operator.stop("D2", "D")
 
     traffic.finish_and_check()
+
+
+def test_failovers_resume_only_when_the_replica_has_caught_up(tmp_path: Path, cleanup: contextlib.ExitStack) -> None:
+    cluster_config, take_all_slots = read_blocks("Turn one server into a cluster")
+    operator = Operator(tmp_path, cleanup)
+    master = operator.servers["A"]
+    replica = operator.servers["A2"]
+    operator.start("A", "A2", config=cluster_config)
+    operator.run(take_all_slots + "add_replica $A2 $A; pause_failover $A2")
+    replica.command("CLIENT", "PAUSE", 60_000, "WRITE")  # it applies nothing that its master sends
+    wait_until(lambda: master.command("SET", "key", "value"))
+
+    with ThreadPoolExecutor() as threads:
+        resuming = threads.submit(operator.run, "resume_failover $A2")
+        with pytest.raises(TimeoutError):
+            resuming.result(timeout=3)
+        assert not can_fail_over(replica)
+        replica.command("CLIENT", "UNPAUSE")
+        resuming.result()
+    assert can_fail_over(replica)
+    assert replica.command("DBSIZE") == 1
