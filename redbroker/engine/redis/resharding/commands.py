@@ -17,9 +17,9 @@ if TYPE_CHECKING:
 BLOCKED_MS_MAX = 600_000
 MIGRATE_SCRIPT = (
     "for _, key in ipairs(redis.call('CLUSTER', 'GETKEYSINSLOT', ARGV[1], 1000000)) do"
-    f" redis.call('MIGRATE', ARGV[2], ARGV[3], key, 0, {BLOCKED_MS_MAX}, 'REPLACE', unpack(ARGV, 4)) end"
+    f" redis.call('MIGRATE', ARGV[2], ARGV[3], key, 0, {BLOCKED_MS_MAX}, unpack(ARGV, 4)) end"
 )
-"""A script, because a shell cannot pass binary keys. If both servers have a key, clients use that of the source."""
+"""A script, because a shell cannot pass binary keys."""
 USER = '"${REDIS_USER:-default}"'
 
 
@@ -32,6 +32,7 @@ class MoveCommands:
     """Formats commands for the servers of one cluster."""
 
     def __init__(self, view: ClusterView) -> None:
+        self._view = view
         self._method = view.move_method
         self._uses_tls = view.access.tls is not None
         self._needs_login = bool(view.access.password) or view.access.can_change
@@ -54,19 +55,59 @@ class MoveCommands:
         """Return the commands that move slots by the best method of the cluster."""
         ranges = " ".join(f"{slot} {slot}" for slot in sorted(slots))
         if self._method == "valkey":
-            return [self._format(source, f"CLUSTER MIGRATESLOTS SLOTSRANGE {ranges} NODE {target.id}")]
-        if self._method == "redis":  # it rejects an import while another one runs
+            commands = [self._format(source, f"CLUSTER MIGRATESLOTS SLOTSRANGE {ranges} NODE {target.id}")]
+            states = self._format(source, "CLUSTER GETSLOTMIGRATIONS | grep -x -A1 state")
+            commands.append(f"while {states} | grep -qvxE 'state|--|success|failed|cancelled'; do sleep 1; done")
+        elif self._method == "redis":
+            commands = [self._format(target, f"CLUSTER MIGRATION IMPORT {ranges}")]
             is_running = self._format(target, "CLUSTER INFO | grep -q migration_active_tasks:1")
-            return [self._format(target, f"CLUSTER MIGRATION IMPORT {ranges}"), f"while {is_running}; do sleep 1; done"]
-        return [command for slot in slots for command in self.move_key_by_key(slot, source, target)]
+            commands.append(f"while {is_running}; do sleep 1; done")
+        else:
+            commands = [command for slot in slots for command in self.move_key_by_key(slot, source, target)]
+        return self.hold_replicas(commands, target)
+
+    def hold_replicas(self, commands: list[str], target: Node) -> list[str]:
+        """Wrap a move, so that no replica of its target is promoted before it has the moved keys."""
+        if self._view.has_voters:  # they own this setting
+            return commands
+        replicas = [node for node in self._view.nodes.values() if node.master_id == target.id and node.info]
+        for replica in replicas:
+            read_setting = self._format(replica, "CONFIG GET cluster-replica-no-failover | grep -xE 'yes|no'")
+            change_setting = self._format(replica, "CONFIG SET cluster-replica-no-failover")
+            master_offset = self._format(target, "ROLE | sed -n 2p")
+            replica_offset = self._format(replica, "ROLE | tail -n 1")
+            commands = [
+                f"(no_failover=$({read_setting})",
+                f"trap {shlex.quote(change_setting + ' $no_failover')} EXIT",
+                "trap 'exit 1' INT",
+                f"{change_setting} yes",
+                *commands,
+                f"until offset=$({master_offset} | grep -x '[0-9][0-9]*'); do sleep 1; done",
+                f'until [ "$({replica_offset})" -ge "$offset" ]; do sleep 1; done)',
+            ]
+        return commands
 
     def move_key_by_key(self, slot: int, source: Node, target: Node) -> list[str]:
-        """Return the commands that move a slot with MIGRATE. They also continue a move that has stopped."""
+        """Return the commands that move a slot with MIGRATE. They also continue a move that has stopped.
+
+        If the source shows the move, a key that both have is a copy, and is replaced. A source that has forgotten the
+        move, as after a failover, can have begun a second log. Then the commands print the common keys, and stop.
+        """
         arguments = f"{slot} {shlex.quote(target.address.host)} {target.address.port}"
+        opening = [self._format(target, f"CLUSTER SETSLOT {slot} IMPORTING {source.id}")]
+        if slot in source.migrating:
+            arguments += " REPLACE"
+        else:
+            listings = "; ".join(
+                self._format(node, f"CLUSTER GETKEYSINSLOT {slot} 1000000") for node in (source, target)
+            )
+            opening.append(f"! ({listings}) | sort | uniq -d | grep -a .")
+            if slot in target.importing:  # it has ignored all news about the owner of this slot
+                opening.append(self._format(target, f"CLUSTER SETSLOT {slot} NODE {source.id}"))
         if self._needs_login:
             arguments += f' AUTH2 {USER} "$REDISCLI_AUTH"'
         return [
-            self._format(target, f"CLUSTER SETSLOT {slot} IMPORTING {source.id}"),
+            *opening,
             self._format(source, f"CLUSTER SETSLOT {slot} MIGRATING {target.id}"),
             self._format(source, f'EVAL "{MIGRATE_SCRIPT}" 0 {arguments}'),
             self._require_no_keys(source, slot),  # it would delete them when it loses the slot
@@ -102,7 +143,8 @@ class MoveCommands:
         *first_commands, last_command = commands
         return [
             f"(node_timeout=$({read_timeout})",
-            f"trap {restore_timeout} EXIT INT",
+            f"trap {restore_timeout} EXIT",
+            "trap 'exit 1' INT",
             f"{set_timeout} {BLOCKED_MS_MAX}",
             *first_commands,
             f"{last_command})",

@@ -64,6 +64,11 @@ def _describe_moves(view: ClusterView, loads: Sequence[MasterLoad], moves: Seque
     fullest = next(load for load in loads if load.name == moves[0].source)
     emptiest = min(loads, key=lambda load: load.share)
     consequence = "it can run out of memory while others still have room"
+    if not view.nodes[emptiest.name].ranges:
+        consequence += (
+            f". {view.nodes[emptiest.name].address} has no slots: if you are removing it, make sure that storage_url"
+            " names another server, and run `redis-cli --cluster del-node` instead"
+        )
     if view.is_managed:
         wishes = ", ".join(f"slot {move.slot} to {view.nodes[move.target].address}" for move in moves)
         fix = f"if your provider lets you assign slots, move {wishes}"

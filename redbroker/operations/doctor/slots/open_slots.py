@@ -32,13 +32,18 @@ def describe_stopped_move(view: ClusterView, move: StoppedMove, contents: Sequen
     else:
         lines = commands.move_key_by_key(slot, source, target)
         effect = "finish the move (`redis-cli --cluster fix` can lose records)"
+        if slot not in source.migrating:
+            effect += (
+                ". If they print keys and stop, each master has its own version of these:"
+                " back up both, because closing the slot loses one version"
+            )
         if key_bytes > sizing.MOVABLE_BYTES_MAX:
             lines.insert(0, commands.allow_large_key(target, key_bytes))
             effect += (
                 f". Both masters pause meanwhile, and need up to {format_size(5 * key_bytes)} of free memory."
                 " The raised limits last until a restart"
             )
-        lines = commands.without_failover(lines, source)
+        lines = commands.without_failover(commands.hold_replicas(lines, target), source)
     if not target.info:
         effect += f". They need {target.address}, which does not reply"
     if view.is_managed:

@@ -74,7 +74,7 @@ async def test_no_advice_for_a_larger_master_or_during_an_atomic_move() -> None:
         assert not await find(cluster.url, FULLER)
         large.command("CONFIG", "SET", "maxmemory", "64mb", "rdb-key-save-delay", 60_000_000)
         [finding] = await find(cluster.url, FULLER)
-        await paste(finding.fix)
+        await paste(finding.fix.partition(" &&")[0])  # without the wait for its end
         try:
             wait_until(lambda: large.info("slot_migration_fork_in_progress") == "1")
             report = await run_doctor(cluster.url)
@@ -83,15 +83,23 @@ async def test_no_advice_for_a_larger_master_or_during_an_atomic_move() -> None:
         assert report.code == 0 and FULLER not in report.out and " is open" not in report.out
 
 
-async def test_a_new_master_gets_nothing_before_it_has_a_replica() -> None:
-    with a_small_cluster(1, replicas=1) as cluster:
+@on_both_servers
+async def test_a_new_master_gets_nothing_before_it_has_a_replica(binary: str) -> None:
+    with a_small_cluster(1, replicas=1, binary=binary) as cluster:
         async with Engine.open(Settings(storage_url=cluster.url)) as engine:
             for _ in range(4):
                 await create_on(engine, cluster.nodes[0], BATCHES)
         master = add_empty_master(cluster)
         assert not await find(cluster.url, FULLER)
-        add_empty_master(cluster).command("CLUSTER", "REPLICATE", master.command("CLUSTER", "MYID"))
-        assert await find(cluster.url, FULLER)
+        replica = add_empty_master(cluster)
+        replica.command("CLUSTER", "REPLICATE", master.command("CLUSTER", "MYID"))
+        wait_until(lambda: replica.info("master_link_status") == "up")
+        [finding] = await find(cluster.url, FULLER)
+        assert "del-node" in finding.loses
+        assert f"{replica.port} CONFIG SET cluster-replica-no-failover yes" in finding.fix
+        await paste(finding.fix)
+        assert len(replica.command("KEYS", "*:log")) == 2
+        assert replica.command("CONFIG", "GET", "cluster-replica-no-failover")[1] == b"no"
 
 
 async def test_a_managed_service_gets_no_commands_and_no_slot_that_is_too_large(

@@ -21,6 +21,7 @@ from tests.support.doctor_slots import (
     add_empty_master,
     assert_whole_and_writable,
     create_on,
+    fill,
     find,
     needs_redis,
     on_both_servers,
@@ -99,6 +100,17 @@ async def test_no_key_is_lost_at_a_target_that_has_forgotten_the_move(scene: Sce
     scene.migrate(scene.keys.log)
     scene.target.command("CLUSTER", "SETSLOT", scene.slot, "STABLE")
     await scene.follow_doctor()
+
+
+async def test_a_second_log_at_the_source_does_not_replace_the_moved_one(scene: Scene) -> None:
+    scene.migrate(*scene.source.command("CLUSTER", "GETKEYSINSLOT", scene.slot, 100))
+    scene.source.command("CLUSTER", "SETSLOT", scene.slot, "STABLE")  # as after a failover
+    await fill(scene.engine, scene.topic, 1)
+    for _ in range(2):
+        [finding] = await find(scene.cluster.url, OPEN)
+        await paste(finding.fix, succeeds=False)
+    assert scene.source.command("XLEN", scene.keys.log) == 1
+    assert scene.target.commands(("ASKING",), ("XLEN", scene.keys.log))[-1] == BATCHES
 
 
 async def test_a_slot_that_only_its_target_shows_changes_no_exit_code(scene: Scene) -> None:
