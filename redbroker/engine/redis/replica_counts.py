@@ -62,7 +62,7 @@ class ReplicaCounts:
         self._settings = settings
         self._lacked_replicas = False
         self._missing: dict[Address, tuple[int, int]] = {}
-        self._missing_since_s: dict[Address, float] = {}
+        self._changed_since_s: dict[Address, float] = {}
 
     @property
     def _is_storing(self) -> bool:
@@ -200,27 +200,31 @@ class ReplicaCounts:
         return missing
 
     def _log_missing(self, topology: Topology) -> None:
-        """Log each master whose number of missing replicas has changed since the last topology."""
-        missing_before = self._missing
+        """Log each master whose number of missing replicas has changed. In a cluster, the change must have lasted."""
         missing = self._find_missing(topology)
         now_s = asyncio.get_running_loop().time()
-        self._missing_since_s = {address: self._missing_since_s.get(address, now_s) for address in missing}
         delay_s = SETTLING_POLLS * self._interval_s if topology.lists_all_nodes else 0.0
-        self._missing = {}
-        for address, since_s in self._missing_since_s.items():
-            if address in missing_before or now_s - since_s >= delay_s:
-                self._missing[address] = missing[address]
-        for address, (connected, expected) in self._missing.items():
-            if missing_before.get(address) != (connected, expected):
-                finding = describe_missing_replicas(
-                    str(address), connected, expected, self._settings, cluster=not self._is_storing
-                )
-                log.warning(str(finding))
+        addresses = {master.address for master in topology.masters}
+        self._missing = {address: counts for address, counts in self._missing.items() if address in addresses}
+        changed = [address for address in addresses if missing.get(address) != self._missing.get(address)]
+        self._changed_since_s = {address: self._changed_since_s.get(address, now_s) for address in changed}
         for master in topology.masters:
-            if master.address in missing_before and master.address not in self._missing:
-                _, expected_before = missing_before[master.address]
-                if master.replicas >= expected_before:  # otherwise the missing ones were removed
-                    log.info("%s: all replicas are connected again.", master.address)
+            since_s = self._changed_since_s.get(master.address)
+            if since_s is not None and now_s - since_s >= delay_s:
+                self._accept_change(master, missing.get(master.address))
+
+    def _accept_change(self, master: Master, counts: tuple[int, int] | None) -> None:
+        """Log and remember a master's numbers of connected and expected replicas. They are None if none is missing."""
+        address = master.address
+        del self._changed_since_s[address]
+        if counts is None:
+            _, expected_before = self._missing.pop(address)
+            if master.replicas >= expected_before:  # otherwise the missing ones were removed
+                log.info("%s: all replicas are connected again.", address)
+            return
+        self._missing[address] = counts
+        finding = describe_missing_replicas(str(address), *counts, self._settings, cluster=not self._is_storing)
+        log.warning(str(finding))
 
     def _count_unverified(self, master: Master) -> int:
         """Return how many connected clients of a master have never confirmed that they are replicas."""
