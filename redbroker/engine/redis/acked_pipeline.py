@@ -11,7 +11,8 @@ WAIT counts every client that replicates from the master. ROLE lists them by nam
 (see `replicas.py`). If other clients acknowledge too, the next WAIT asks for that many more.
 
 WAIT blocks its connection, so its timeout is `WAIT_SLICE_MS`. Scripts whose replicas have not acknowledged by then
-are covered by the next group's WAIT too, until their own timeout.
+are covered by the next group's WAIT too, until their own timeout. But each WAIT is for the newest write, so none
+succeeds while a replica stays behind. Therefore such a script also ends when the offsets in ROLE have passed it.
 
 A master can lose a write and still count its replicas: if it followed another master for a moment and was promoted
 again. If WAIT follows its script directly, there is no time for that. Otherwise (the next group's WAIT, or a worker
@@ -27,6 +28,7 @@ import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
+from itertools import takewhile
 from typing import Any
 
 import hiredis
@@ -36,7 +38,7 @@ from redbroker.base.errors import ErrorCode
 from redbroker.engine.redis.command import Command, ControlCommand
 from redbroker.engine.redis.connection import Connection
 from redbroker.engine.redis.pipeline import Pipeline, Router
-from redbroker.engine.redis.replicas import Names, count_acked, non_replicas
+from redbroker.engine.redis.replicas import UNREACHED_OFFSET, Names, count_acked, non_replicas
 from redbroker.engine.redis.replicas_in_sync import ReplicasInSync
 from redbroker.engine.redis.reply_errors import ENABLE_FIX, TRANSIENT, code_of, is_refusal, is_unknown, translate
 from redbroker.engine.redis.resp import Payload, encode
@@ -75,6 +77,8 @@ class AckedCommand(Command):
     """How many replicas have acknowledged. It is kept here while the pipeline checks that there was no failover."""
     waited_again: bool = False
     """Whether too few replicas had acknowledged at the first WAIT, so that the script needed a later one."""
+    offset: int = UNREACHED_OFFSET
+    """If it has waited again: the master's replication offset after its first WAIT."""
 
     def receive(self, reply: Any) -> None:
         """Keep the script's reply until WAIT has returned. Without replicas to wait for, it is the result."""
@@ -217,16 +221,21 @@ class AckedPipeline(Pipeline):
             self._send_scheduled = True
             self._loop.call_soon(self._send_group)
 
+    @property
+    def _may_send_group(self) -> bool:
+        """Whether another WAIT may be pending. While replicas are behind, each would delay all later commands."""
+        return self._pending_group_count < (1 if self._unacked else GROUPS_MAX)
+
     def _send_group(self) -> None:
         """Send the commands that were collected since the last call, followed by one WAIT.
 
         The WAIT also covers earlier scripts that too few replicas have acknowledged so far. Nothing is sent while
-        `GROUPS_MAX` earlier WAITs are pending: the next reply to one of them schedules this call again.
+        too many earlier WAITs are pending: the next reply to one of them schedules this call again.
         """
         self._send_scheduled = False
         connection = self.connection
         has_work = self._next_group or self._unacked
-        if connection is None or self._pending_group_count >= GROUPS_MAX or not has_work:
+        if connection is None or not self._may_send_group or not has_work:
             return
         group = self._next_group
         self._next_group = []
@@ -311,14 +320,13 @@ class AckedPipeline(Pipeline):
         self._pending_group_count -= 1
         scripts = self.executed
         self.executed = []
-        if self._unacked:
-            scripts = [*self._unacked, *scripts]
-            self._unacked = []
+        earlier_scripts = self._unacked
+        self._unacked = []
         if is_refusal(self._wait_count):
-            self._fail_without_wait(scripts, error_message=str(self._wait_count))
+            self._fail_without_wait(earlier_scripts + scripts, error_message=str(self._wait_count))
         elif not isinstance(self._wait_count, int):
             # An error: the node is no longer a master, and the next master may not have these writes.
-            for script in scripts:
+            for script in earlier_scripts + scripts:
                 if not script.done():
                     self._run_again(script)
         else:
@@ -331,11 +339,27 @@ class AckedPipeline(Pipeline):
                 self._wait_count = 0
                 self._lost_client_until_s = self._loop.time() + LOST_CLIENT_S
             self._listed_client_count = len(clients)
-            self._end_acked(scripts, clients)
+            if earlier_scripts and clients:
+                earlier_scripts = self._end_replicated(earlier_scripts, clients)
+            self._end_acked(earlier_scripts + scripts, clients)
+            if self._unacked:
+                for script in scripts:
+                    script.offset = role[1] if is_master else UNREACHED_OFFSET
         if self._unverified:
             self._start_verification()
         if self._next_group or self._unacked:
             self._send_group_soon()
+
+    def _end_replicated(self, scripts: list[AckedCommand], clients: Sequence[Sequence[bytes]]) -> list[AckedCommand]:
+        """Decide about the first scripts, whose offsets all replication clients have passed. Return the others."""
+        lowest_offset = min(int(offset) for _, _, offset in clients)
+        replicated = list(takewhile(lambda script: script.offset <= lowest_offset, scripts))
+        if replicated:
+            wait_count = self._wait_count
+            self._wait_count = len(clients)  # what a WAIT for only these would return
+            self._end_acked(replicated, clients)
+            self._wait_count = wait_count
+        return scripts[len(replicated) :]
 
     def _fail_without_wait(self, scripts: list[AckedCommand], error_message: str) -> None:
         """Fail scripts that have run, because Redis has rejected the WAIT that counts their replicas."""

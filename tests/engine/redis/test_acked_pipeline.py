@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import pytest
@@ -17,7 +18,7 @@ from redbroker.engine.redis.pipeline import CHECK_S
 from redbroker.engine.slots import SLOTS, key_slot
 from redbroker.settings.config import Settings
 from tests.engine.redis.replicated import BINARIES, SLOW_BINARIES, stopped
-from tests.support.clusters import a_cluster, a_master
+from tests.support.clusters import a_cluster, a_master, in_step
 from tests.support.errors import raises_code
 from tests.support.servers import Server, wait_until
 from tests.support.storages import ONCE, Load, keys_of, opened
@@ -82,6 +83,47 @@ async def test_a_replica_that_hangs_is_not_counted_and_each_call_keeps_its_timeo
                 await rejected
             assert not any(each.done() for each in long)
         assert set(await asyncio.gather(*long)) == {(1, 1)}
+
+
+@contextlib.asynccontextmanager
+async def lagging_replica(master: Server, lag_s: float) -> AsyncIterator[Server]:
+    """A replica that receives each write so much later."""
+    loop = asyncio.get_running_loop()
+    current_lag_s = 0.0
+
+    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, lags: bool) -> None:
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while data := await reader.read(1 << 16):
+                loop.call_later(
+                    current_lag_s if lags else 0, lambda data=data: writer.is_closing() or writer.write(data)
+                )
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        master_reader, master_writer = await asyncio.open_connection("127.0.0.1", master.port)
+        await asyncio.gather(copy(reader, master_writer, lags=False), copy(master_reader, writer, lags=True))
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as proxy:
+        with Server("--replicaof", f"127.0.0.1 {proxy.sockets[0].getsockname()[1]}") as replica:
+            await asyncio.to_thread(in_step, master)
+            current_lag_s = lag_s
+            yield replica
+        await until(lambda: master.info("connected_slaves") == "0")
+
+
+async def test_a_write_ends_when_a_lagging_replica_has_it_although_newer_ones_follow() -> None:
+    with Server() as master:
+        async with lagging_replica(master, lag_s=1.0) as replica, opened(master.url) as storage:
+            keys = keys_of("steady")
+
+            async def write(number: int) -> None:
+                assert await storage.run_acked(ONCE, keys, [number, b""], replicas=1, timeout_ms=15_000) == (number, 1)
+                assert replica.command("XLEN", keys[0]) >= number
+
+            writes = []
+            while len(writes) < 20 or not writes[10].done():
+                writes.append(asyncio.create_task(write(len(writes) + 1)))
+                await asyncio.sleep(0.05)
+            await asyncio.gather(*writes)
 
 
 async def test_after_a_lost_replica_connection_the_next_wait_decides(pair: tuple[Server, Server]) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any
 
-from redbroker.engine.redis.acked_pipeline import GROUPS_MAX, AckedCommand, AckedPipeline
+from redbroker.engine.redis.acked_pipeline import AckedCommand, AckedPipeline
 from redbroker.engine.redis.command import Command, ControlCommand
 from redbroker.engine.redis.connection import Connection
 from redbroker.engine.redis.pipeline import Router
@@ -30,7 +30,7 @@ class ServicePipeline(AckedPipeline):
 
         The token is a value that changes at a failover. It is read again after WAIT, and the two values are compared.
         """
-        if self.connection is not None and self._pending_group_count < GROUPS_MAX:
+        if self.connection is not None and self._may_send_group:
             for script, token in self._read_tokens(self.connection, self._next_group).items():
                 script.token = token
         super()._send_group()
