@@ -578,7 +578,8 @@ def report_lost_log(partition: Partition) -> KafkaError:
     return report_lasting_error(
         partition,
         ErrorCode.CORRUPT_MESSAGE,
-        f"{name}: Redis has lost the log of this partition (evicted or deleted); fix: restore a backup, or continue"
+        f"{name}: Redis has lost the log of this partition (evicted or deleted); fix: in a Redis Cluster, first run"
+        " `redbroker doctor`, because another master may have it. Otherwise restore a backup, or continue"
         " without the lost records (in a queue, the word end also removes delayed jobs, so pass its offset):"
         f" redbroker topic trim {name.topic} -p {name.partition} --before end",
     )

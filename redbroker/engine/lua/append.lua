@@ -161,6 +161,7 @@ for i = REST, #ARGV do
           .. 'restores it from the bucket')
       end
       return reject('KAFKA_STORAGE_ERROR', 'Redis has lost the log of this partition (evicted or deleted); fix: '
+        .. 'in a Redis Cluster, first run `redbroker doctor`, because another master may have it. Otherwise '
         .. 'restore a backup, or continue without the lost records (in a queue, the word end also removes delayed '
         .. 'jobs, so pass its offset): redbroker topic trim TOPIC --before end')
     end

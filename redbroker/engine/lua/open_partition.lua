@@ -27,7 +27,8 @@ if created and tonumber(created) > created_ms then
 end
 if again == 1 and not created and redis.call('EXISTS', log) == 1 then
   return reject('CORRUPT_MESSAGE', 'Redis has lost the state of this partition (evicted or deleted), but has its log; '
-    .. 'fix: restore a backup, or delete the topic')
+    .. 'fix: in a Redis Cluster, first run `redbroker doctor`, because another master may have it. Otherwise '
+    .. 'restore a backup, or delete the topic')
 end
 local epoch = (again == 1 or old_epoch) and math.max(epoch_of_clock(), tonumber(old_epoch or 0) + 1) or 1
 -- Delete what an older topic has left, but remember its producers.

@@ -11,6 +11,7 @@ end
 
 -- Returns the error for a lost list of topics. It names the key `versions`, which an operator can delete.
 local function reject_lost(versions)
-  return reject('KAFKA_STORAGE_ERROR', 'Redis has lost the list of topics (evicted or deleted); fix: restore a backup, '
+  return reject('KAFKA_STORAGE_ERROR', 'Redis has lost the list of topics (evicted or deleted); in a Redis Cluster, '
+    .. 'first run `redbroker doctor`, because another master may have it; fix: restore a backup, '
     .. "or begin without topics: redis-cli DEL '" .. versions .. "'")
 end

@@ -102,6 +102,14 @@ async def test_no_key_is_lost_at_a_target_that_has_forgotten_the_move(scene: Sce
     await scene.follow_doctor()
 
 
+async def test_the_error_about_a_log_that_has_moved_leads_to_doctor(scene: Scene) -> None:
+    scene.migrate(scene.keys.log)
+    scene.source.command("CLUSTER", "SETSLOT", scene.slot, "STABLE")  # as after a failover
+    with pytest.raises(AssertionError, match="first run `redbroker doctor`"):
+        await fill(scene.engine, scene.topic, 1)
+    await scene.follow_doctor()
+
+
 async def test_a_second_log_at_the_source_does_not_replace_the_moved_one(scene: Scene) -> None:
     scene.migrate(*scene.source.command("CLUSTER", "GETKEYSINSLOT", scene.slot, 100))
     scene.source.command("CLUSTER", "SETSLOT", scene.slot, "STABLE")  # as after a failover
