@@ -22,6 +22,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.clusters import is_moving
 from tests.support.servers import Server, redis_binary, wait_until
 from tests.support.traffic import LARGE_TOPIC
 from tests.support.traffic_checker import Traffic
@@ -286,12 +287,12 @@ def test_failovers_resume_only_when_the_replica_has_caught_up(tmp_path: Path, cl
     master = operator.servers["A"]
     replica = operator.servers["A2"]
     operator.start("A", "A2", config=cluster_config)
-    operator.run(take_all_slots + "add_replica $A2 $A; pause_failover $A2")
+    operator.run(take_all_slots + "add_replica $A2 $A; pause_failover")
     replica.command("CLIENT", "PAUSE", 60_000, "WRITE")  # it applies nothing that its master sends
     wait_until(lambda: master.command("SET", "key", "value"))
 
     with ThreadPoolExecutor() as threads:
-        resuming = threads.submit(operator.run, "resume_failover $A2")
+        resuming = threads.submit(operator.run, "resume_failover")
         with pytest.raises(TimeoutError):
             resuming.result(timeout=3)
         assert not can_fail_over(replica)
@@ -299,3 +300,37 @@ def test_failovers_resume_only_when_the_replica_has_caught_up(tmp_path: Path, cl
         resuming.result()
     assert can_fail_over(replica)
     assert replica.command("DBSIZE") == 1
+
+
+def test_failovers_resume_whatever_the_roles_and_name_the_rest(tmp_path: Path, cleanup: contextlib.ExitStack) -> None:
+    cluster_config, take_all_slots = read_blocks("Turn one server into a cluster")
+    operator = Operator(tmp_path, cleanup)
+    servers = operator.servers
+    operator.start("A", "A2", "B", "B2", config=cluster_config)
+    operator.run(take_all_slots + "add_master $B; add_replica $B2 $B; add_replica $A2 $A")
+    servers["A2"].command("CLUSTER", "FAILOVER", "TAKEOVER")
+    wait_until(lambda: servers["A"].info("master_link_status") == "up")
+    wait_until(lambda: servers["B2"].address in servers["A"].command("CLUSTER", "NODES").decode())
+    operator.run("pause_failover")
+    assert not can_fail_over(servers["A"])
+
+    operator.stop("B")
+    assert f"{servers['B2'].address}: failover is STILL PAUSED" in operator.run("! resume_failover")
+    assert [can_fail_over(servers[name]) for name in ("A", "A2", "B2")] == [True, True, False]
+
+
+def test_move_slots_fails_if_the_move_is_cancelled(tmp_path: Path, cleanup: contextlib.ExitStack) -> None:
+    if "move_slots" not in choose_moves().to_three:
+        pytest.skip("needs Redis 8.4")
+    cluster_config, take_all_slots = read_blocks("Turn one server into a cluster")
+    function, *_ = read_blocks("Move slots on Redis 8.4 or later")
+    operator = Operator(tmp_path, cleanup)
+    operator.start("A", "B", config=cluster_config + "rdb-key-save-delay 60000000\n")
+    operator.run(take_all_slots + "add_master $B")
+    wait_until(lambda: operator.servers["A"].command("SET", "key", "value"))
+
+    with ThreadPoolExecutor() as threads:
+        moving = threads.submit(operator.run, function + "! move_slots 1 16383 $B")
+        wait_until(lambda: is_moving(operator.servers["B"]))
+        operator.servers["B"].command("CLUSTER", "MIGRATION", "CANCEL", "ALL")
+        assert "have NOT moved" in moving.result()
