@@ -80,8 +80,9 @@ def command(
     screen = make_console()
     screen.print(build_cost_table(scenarios, tiered=local is not None))
     screen.print()
-    screen.print("So many partitions are only needed to move slots in a Redis Cluster that is")
-    screen.print("managed, or older than Valkey 9 and Redis 8.4.")
+    if any(scenario.need.movable_partitions > 1 for scenario in scenarios):
+        screen.print('The row "partitions" matters only for moving slots in a Redis Cluster that is')
+        screen.print("managed, or older than Valkey 9 and Redis 8.4.")
     screen.print(f"Check these prices. Defaults: list prices of AWS, us-east-1, {PRICES_DATE}.")
     for (flag, meaning), price in zip(PRICE_MEANINGS.items(), prices, strict=True):
         if local is not None or flag == "--memory-price":  # the other prices matter only for tiered storage

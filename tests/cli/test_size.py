@@ -26,6 +26,11 @@ def test_without_local_only_memory_counts() -> None:
     assert "bucket" not in out and "saving" not in out
 
 
+def test_only_several_partitions_are_explained() -> None:
+    assert "moving slots" in command(*EXAMPLE).out
+    assert "moving slots" not in command("size", "--per-day", "1MB", "--keep", "1d").out
+
+
 def test_json_has_the_prices_and_exact_numbers() -> None:
     found = as_json(*EXAMPLE, "--local", "4h", "--memory-price", "0", "--put-price", "0")
     assert found["prices"] == {"memory": 0, "storage": 0.023, "puts": 0, "gets": 0.4}
