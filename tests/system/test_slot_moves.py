@@ -17,6 +17,7 @@ import pytest
 
 from redbroker import RedBroker
 from redbroker.base.background import cancel_and_wait
+from redbroker.client.consumer import fetcher
 from redbroker.engine import Engine
 from redbroker.engine.log import lost_writes
 from redbroker.engine.slots import key_slot
@@ -27,7 +28,7 @@ from tests.support.servers import Server, redis_binary, valkey_binary, wait_unti
 pytestmark = pytest.mark.slow
 
 NO_FAILOVER = ("--cluster-node-timeout", "60000")
-WAKE_S = 1.0
+WAKE_S = 15.0
 DURABLE = ("--appendonly", "yes", "--appendfsync", "always")
 ORDERS_SLOT = key_slot(b"{orders:0}")
 LARGE_COUNT = 1_000
@@ -150,7 +151,8 @@ async def test_moves_repeat_no_work_and_log_no_warning(shards: Cluster, caplog: 
 
 
 @pytest.mark.long
-async def test_waiting_readers_wake_after_a_move(shards: Cluster) -> None:
+async def test_waiting_readers_wake_after_a_move(shards: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fetcher, "WAIT_S", 60.0)  # as for jobs, so only a notification wakes a reader in time
     source, target = shards.nodes[:2]
     shop = Shop(shards.url)
     async with shop.service, shop.sender.sending():
