@@ -312,7 +312,7 @@ def _check_cluster(
             "note",
             server,
             "cluster-allow-replica-migration is yes",
-            "if a replica moves to another master, acks=all still waits for it at the old one",
+            "a master that loses its last slot becomes a replica, and acks=all can wait until it has a full copy",
             "CONFIG SET cluster-allow-replica-migration no",
         )
     if config.get("cluster-require-full-coverage") == "yes":

@@ -20,6 +20,12 @@ MIGRATE_SCRIPT = (
     f" redis.call('MIGRATE', ARGV[2], ARGV[3], key, 0, {BLOCKED_MS_MAX}, unpack(ARGV, 4)) end"
 )
 """A script, because a shell cannot pass binary keys."""
+OWNS_SLOT_AWK = (
+    '/myself/ { for (i = 9; i <= NF; i++) { n = split($i, ends, "-"); owns += ends[1] <= slot && slot <= ends[n] } }'
+    ' END { if (!owns) { print "The slots have NOT moved: see the logs of both masters."; exit 1 } }'
+)
+"""Reads CLUSTER NODES."""
+STILL_PAUSED = "Failovers are STILL PAUSED: run redbroker doctor."
 USER = '"${REDIS_USER:-default}"'
 
 
@@ -64,28 +70,38 @@ class MoveCommands:
             commands.append(f"while {is_running}; do sleep 1; done")
         else:
             commands = [command for slot in slots for command in self.move_key_by_key(slot, source, target)]
+        # An atomic move takes all its slots or none.
+        commands.append(self._format(target, f"CLUSTER NODES | awk -v slot={slots[0]} '{OWNS_SLOT_AWK}'"))
         return self.hold_replicas(commands, target)
 
     def hold_replicas(self, commands: list[str], target: Node) -> list[str]:
-        """Wrap a move, so that no replica of its target is promoted before it has the moved keys."""
-        if self._view.has_voters:  # they own this setting
-            return commands
+        """Wrap a move, so that no replica of its target is promoted before it has the moved keys.
+
+        After an error or Ctrl-C, failovers stay paused, because the servers may continue the move. A replica that is
+        paused already stays so: that can be on purpose.
+        """
         replicas = [node for node in self._view.nodes.values() if node.master_id == target.id and node.info]
+        if not replicas or self._view.has_voters:  # voters ignore this setting
+            return commands
+        lines = [f"(trap 'echo {STILL_PAUSED}' EXIT", "trap 'exit 1' INT"]
+        lines += [self._format(replica, "CONFIG SET cluster-replica-no-failover yes") for replica in replicas]
+        lines += commands
         for replica in replicas:
-            read_setting = self._format(replica, "CONFIG GET cluster-replica-no-failover | grep -xE 'yes|no'")
-            change_setting = self._format(replica, "CONFIG SET cluster-replica-no-failover")
-            master_offset = self._format(target, "ROLE | sed -n 2p")
-            replica_offset = self._format(replica, "ROLE | tail -n 1")
-            commands = [
-                f"(no_failover=$({read_setting})",
-                f"trap {shlex.quote(change_setting + ' $no_failover')} EXIT",
-                "trap 'exit 1' INT",
-                f"{change_setting} yes",
-                *commands,
-                f"until offset=$({master_offset} | grep -x '[0-9][0-9]*'); do sleep 1; done",
-                f'until [ "$({replica_offset})" -ge "$offset" ]; do sleep 1; done)',
-            ]
-        return commands
+            if not replica.is_failover_paused:
+                lines += self.resume_failover(replica, target)
+        if any(replica.is_failover_paused for replica in replicas):
+            lines.append(f"echo {STILL_PAUSED}")
+        return [*lines, "trap - EXIT)"]
+
+    def resume_failover(self, replica: Node, master: Node) -> list[str]:
+        """Return the commands that wait until a replica has caught up, and then let it be promoted."""
+        master_offset = self._format(master, "ROLE | sed -n 2p")
+        replica_offset = self._format(replica, "ROLE | tail -n 1")
+        return [
+            f"until offset=$({master_offset} | grep -x '[0-9][0-9]*'); do sleep 1; done",
+            f'until [ "$({replica_offset})" -ge "$offset" ]; do sleep 1; done',
+            self._format(replica, "CONFIG SET cluster-replica-no-failover no"),
+        ]
 
     def move_key_by_key(self, slot: int, source: Node, target: Node) -> list[str]:
         """Return the commands that move a slot with MIGRATE. They also continue a move that has stopped.

@@ -36,6 +36,8 @@ class Node:
     """The id of the target, by slot."""
     importing: frozenset[int] = frozenset()
     info: Mapping[str, str] = field(default_factory=dict)
+    is_failover_paused: bool = False
+    """Whether it has `cluster-replica-no-failover yes`."""
 
     def owns(self, slot: int) -> bool:
         """Return whether this server is the master of a slot."""
@@ -131,7 +133,7 @@ async def _ask_node(node: Node, access: Access) -> tuple[Node, list[Node]]:
 
 def _parse_node(line: str, uses_hostnames: bool) -> Node:
     """Parse `<id> <ip:port@bus[,hostname]> <flags> <master or -> … 0-99 120 [7->-<target>] [8-<-<source>]`."""
-    node_id, location, _, master_id, _, _, _, _, *slots = line.split()
+    node_id, location, flags, master_id, _, _, _, _, *slots = line.split()
     host, _, port = location.partition("@")[0].rpartition(":")
     if uses_hostnames and "," in location:
         host = location.split(",")[1] or host
@@ -147,6 +149,7 @@ def _parse_node(line: str, uses_hostnames: bool) -> Node:
         ranges=tuple(ranges),
         migrating={int(slot): target_id for slot, target_id in re.findall(r"\[(\d+)->-(\w+)]", line)},
         importing=frozenset(int(slot) for slot in re.findall(r"\[(\d+)-<-", line)),
+        is_failover_paused="nofailover" in flags.split(","),
     )
 
 

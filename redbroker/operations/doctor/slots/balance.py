@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING
 from redbroker.engine.redis.checks import Finding
 from redbroker.engine.redis.resharding.commands import MoveCommands, join_commands
 from redbroker.operations import sizing
-from redbroker.operations.doctor.slots.large_keys import UPGRADE_FIX
 from redbroker.operations.doctor.slots.planner import MasterLoad, Move, plan_moves
 from redbroker.operations.wording import format_size
 
@@ -72,8 +71,8 @@ def _describe_moves(view: ClusterView, loads: Sequence[MasterLoad], moves: Seque
     if view.is_managed:
         wishes = ", ".join(f"slot {move.slot} to {view.nodes[move.target].address}" for move in moves)
         fix = f"if your provider lets you assign slots, move {wishes}"
-    elif view.has_voters and view.move_method == "key by key":  # they would replace a master that MIGRATE blocks
-        fix = UPGRADE_FIX
+    elif view.has_voters:
+        fix = "give its servers more memory. With voters, a failover right after a move of slots can lose their records"
     else:
         commands = MoveCommands(view)
         lines = []

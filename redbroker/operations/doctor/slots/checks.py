@@ -12,6 +12,7 @@ from redbroker.operations.doctor.slots.balance import check_balance
 from redbroker.operations.doctor.slots.contents import METADATA, load_contents
 from redbroker.operations.doctor.slots.large_keys import check_large_keys
 from redbroker.operations.doctor.slots.open_slots import describe_stopped_move
+from redbroker.operations.doctor.slots.paused_failovers import check_paused_failovers
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
@@ -23,7 +24,7 @@ MEASURE_S = 20.0
 
 
 async def check_slots(engine: Engine, survey: LogSurvey) -> list[Finding]:
-    """Find moves that have stopped, keys that are too large to move, and masters that are much fuller than others."""
+    """Find moves that have stopped, keys that are too large to move, uneven masters, and paused failovers."""
     view = await load_cluster_view(engine.storage)
     if view is None:
         return []
@@ -35,12 +36,14 @@ async def check_slots(engine: Engine, survey: LogSurvey) -> list[Finding]:
             size_findings = await check_large_keys(engine, view, contents)
     moves = await find_stopped_moves(engine.storage, view)
     move_findings = [describe_stopped_move(view, move, contents) for move in moves]
-    return [*move_findings, *size_findings, *check_balance(view, contents)]
+    return [*move_findings, *size_findings, *check_balance(view, contents), *check_paused_failovers(view)]
 
 
 async def check_open_slots(storage: Storage) -> list[Finding]:
-    """Find moves that have stopped, without an engine: none starts while the slot of the metadata is open."""
+    """Find stopped moves and paused failovers without an engine: none starts while the metadata are unavailable."""
     view = await load_cluster_view(storage)
     if view is None:
         return []
-    return [describe_stopped_move(view, move, [METADATA]) for move in await find_stopped_moves(storage, view)]
+    moves = await find_stopped_moves(storage, view)
+    move_findings = [describe_stopped_move(view, move, [METADATA]) for move in moves]
+    return [*move_findings, *check_paused_failovers(view)]

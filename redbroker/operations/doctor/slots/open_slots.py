@@ -43,6 +43,11 @@ def describe_stopped_move(view: ClusterView, move: StoppedMove, contents: Sequen
                 f". Both masters pause meanwhile, and need up to {format_size(5 * key_bytes)} of free memory."
                 " The raised limits last until a restart"
             )
+        if view.has_voters:
+            effect += (
+                f". If the voters replace {target.address} before its replicas have the moved records, these are lost:"
+                " back up both masters first"
+            )
         lines = commands.without_failover(commands.hold_replicas(lines, target), source)
     if not target.info:
         effect += f". They need {target.address}, which does not reply"

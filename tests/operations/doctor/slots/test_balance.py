@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
+import subprocess
 
 import pytest
 
 from redbroker.engine import Engine
 from redbroker.operations import sizing
 from redbroker.settings.config import Settings
-from tests.support.clusters import Cluster
+from tests.support.clusters import Cluster, is_moving
 from tests.support.doctor_slots import (
     a_small_cluster,
     add_empty_master,
     assert_whole_and_writable,
     create_on,
-    fill,
     find,
     needs_redis,
     on_both_servers,
@@ -28,6 +30,7 @@ from tests.support.servers import Server, wait_until
 pytestmark = [pytest.mark.slow, needs_redis]
 
 FULLER = "much fuller"
+PAUSED = "no-failover is yes"
 BATCHES = 30
 
 
@@ -102,6 +105,52 @@ async def test_a_new_master_gets_nothing_before_it_has_a_replica(binary: str) ->
         assert replica.command("CONFIG", "GET", "cluster-replica-no-failover")[1] == b"no"
 
 
+@pytest.mark.parametrize("ending", ["Ctrl-C", "cancel"])
+async def test_failovers_stay_paused_until_a_second_paste_has_moved_the_slots(ending: str) -> None:
+    with a_small_cluster(2, replicas=1) as cluster:
+        source, target, _, replica = cluster.nodes
+        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+            for _ in range(4):
+                await create_on(engine, source, BATCHES)
+        [finding] = await find(cluster.url, FULLER)
+        source.command("CONFIG", "SET", "rdb-key-save-delay", 60_000_000)
+        shell = await asyncio.create_subprocess_shell(finding.fix, stdout=subprocess.PIPE, start_new_session=True)
+        try:
+            wait_until(lambda: source.info("slot_migration_fork_in_progress") == "1")
+            if ending == "Ctrl-C":
+                os.killpg(shell.pid, signal.SIGINT)
+            [pause] = await find(cluster.url, PAUSED)
+            assert "redis-cli" not in pause.fix
+        finally:
+            source.command("CLUSTER", "CANCELSLOTMIGRATIONS")
+        output, _ = await shell.communicate()
+        assert shell.returncode != 0 and b"STILL PAUSED" in output
+        assert ending == "Ctrl-C" or b"NOT moved" in output
+        assert replica.command("CONFIG", "GET", "cluster-replica-no-failover")[1] == b"yes"
+
+        source.command("CONFIG", "SET", "rdb-key-save-delay", 0)
+        wait_until(lambda: not is_moving(source) and not is_moving(target))
+        await paste(finding.fix)
+        assert len(replica.command("KEYS", "*:log")) == 2
+        assert not await find(cluster.url, PAUSED)
+
+
+@on_both_servers
+async def test_an_earlier_pause_outlasts_a_move_and_has_its_own_commands(binary: str) -> None:
+    with a_small_cluster(2, replicas=1, binary=binary) as cluster:
+        source, _, _, replica = cluster.nodes
+        async with Engine.open(Settings(storage_url=cluster.url)) as engine:
+            for _ in range(4):
+                await create_on(engine, source, BATCHES)
+        replica.command("CONFIG", "SET", "cluster-replica-no-failover", "yes")
+        [finding] = await find(cluster.url, FULLER)
+        await paste(finding.fix)
+        [pause] = await find(cluster.url, PAUSED)
+        assert (pause.level, pause.server) == ("advice", replica.address)
+        await paste(pause.fix)
+        assert replica.command("CONFIG", "GET", "cluster-replica-no-failover")[1] == b"no"
+
+
 async def test_a_managed_service_gets_no_commands_and_no_slot_that_is_too_large(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -119,17 +168,15 @@ async def test_a_managed_service_gets_no_commands_and_no_slot_that_is_too_large(
 
 @pytest.mark.long
 @pytest.mark.parametrize("redis_cluster", [False, True])
-def test_with_voters_only_a_redis_cluster_gets_moves(redis_cluster: bool) -> None:
-    async def fill_and_follow_doctor(full: Server, empty: Server) -> None:
+def test_voters_get_no_moves_and_keep_their_setting(redis_cluster: bool) -> None:
+    async def fill_and_ask_doctor(full: Server) -> None:
         async with Engine.open(quorum.settings) as engine:
-            topics = [await create_on(engine, full, BATCHES) for _ in range(4)]
-            findings = await find(quorum.url, FULLER)
-            assert len(findings) == int(redis_cluster)
-            for finding in findings:
-                await paste(finding.fix)
-                wait_until(lambda: len(empty.command("KEYS", "*:log")) == 2)
-            for topic in topics:
-                await fill(engine, topic, 1)
+            for _ in range(4):
+                await create_on(engine, full, BATCHES)
+        findings = await find(quorum.url, FULLER)
+        assert len(findings) == int(redis_cluster)
+        assert not any("redis-cli" in finding.fix for finding in findings)
+        assert not await find(quorum.url, PAUSED)
 
     with a_quorum(3, 2, 3, 2, "--maxmemory", "64mb", redis_cluster=redis_cluster) as quorum:
-        asyncio.run(fill_and_follow_doctor(quorum.master(0), quorum.master(1)))
+        asyncio.run(fill_and_ask_doctor(quorum.master(0)))
