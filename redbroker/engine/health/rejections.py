@@ -44,7 +44,7 @@ REJECTIONS = {
         " to continue; otherwise REPLICAOF NO ONE",
     ),
     "loading": Rejection("it still loads its data", "wait: its log shows the progress"),
-    "cluster": Rejection("cluster_state is not ok", "redis-cli --cluster check"),
+    "cluster": Rejection("cluster_state is not ok", "redis-cli --cluster check HOST:PORT"),
 }
 """The reasons by name. Metrics have the name."""
 

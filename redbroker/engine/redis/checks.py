@@ -305,7 +305,7 @@ def _check_cluster(
             server,
             "cluster_state is not ok",
             "partitions in uncovered slots can be neither read nor written",
-            "redis-cli --cluster check",
+            f"redis-cli --cluster check {server}",
         )
     if config.get("cluster-allow-replica-migration") == "yes" and not voters:  # voters set it on each replica
         yield Finding(
