@@ -243,6 +243,7 @@ async def test_a_replica_that_changes_its_master_counts_for_neither_until_it_has
             await accepted(engine)
             new_master.command("CONFIG", "SET", "repl-diskless-sync-delay", "600")
             replica.command("CLUSTER", "REPLICATE", read_id(new_master))
+            await until(lambda: len(new_master.command("CLUSTER", "REPLICAS", read_id(new_master))) == 2, 30)
             await until(lambda: engine.durability.replicas(0) == 0, 30)
             assert engine.durability.replicas(1) == 1
             assert await put(engine) is ErrorCode.NONE
