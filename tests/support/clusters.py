@@ -99,9 +99,13 @@ class Cluster:
     def failover(self, slot: int) -> Server:
         """Fail over a slot's master without data loss, and return the new one."""
         replica = self.replica_of(self.master_of(slot))
-        replica.command("CLUSTER", "FAILOVER")
-        wait_until(lambda: replica.command("ROLE")[0] == b"master", what="failover")
-        return replica
+        for _ in range(5):  # a server gives up a failover after five seconds
+            with contextlib.suppress(hiredis.ReplyError):  # the last attempt has just succeeded
+                replica.command("CLUSTER", "FAILOVER")
+            with contextlib.suppress(AssertionError):
+                wait_until(lambda: replica.command("ROLE")[0] == b"master", 6)
+                return replica
+        raise AssertionError(f"{replica.address} was not promoted")
 
     def migrate_atomically(self, slot: int, target: Server) -> None:
         """Move a slot on Valkey 9 or Redis 8.4. It may fail soon after a failover, and is then repeated."""

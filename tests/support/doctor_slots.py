@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from redbroker.base.errors import KafkaError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.log.log import Append
 from redbroker.engine.metadata.topic import Topic
@@ -26,9 +26,10 @@ from tests.support.command import Result, own_process
 from tests.support.servers import Server, redis_binary, valkey_binary, wait_until
 
 BATCH_BYTES = 100_000
-WITHOUT_RISKS = ("--appendonly", "yes", "--cluster-node-timeout", "60000", "--maxmemory", "64mb")
+NOT_STORED_YET = (ErrorCode.NOT_LEADER_OR_FOLLOWER, ErrorCode.NOT_ENOUGH_REPLICAS)
+WITHOUT_RISKS = ("--appendonly", "yes", "--cluster-node-timeout", "20000", "--maxmemory", "64mb")
 
-needs_redis = pytest.mark.skipif(redis_binary() is None, reason="needs redis-server and redis-cli")
+needs_redis = pytest.mark.needs("redis-server", "redis-cli")
 on_both_servers = pytest.mark.parametrize("binary", [valkey_binary(), redis_binary()], ids=["Valkey", "Redis"])
 
 
@@ -45,7 +46,11 @@ async def fill(engine: Engine, topic: Topic, batches: int, *, age_s: float = 0, 
     for _ in range(batches):
         record = Record(0, int((time.time() - age_s) * 1000), b"key", os.urandom(BATCH_BYTES), [])
         append = Append.of(topic, partition, build_batch([record]))
-        [result] = await engine.log.append([append], acks=-1, timeout_ms=30_000)
+        for _attempt in range(100):
+            [result] = await engine.log.append([append], acks=-1, timeout_ms=30_000)
+            if not isinstance(result, KafkaError) or result.code not in NOT_STORED_YET:
+                break
+            await asyncio.sleep(0.1)
         assert not isinstance(result, KafkaError), result
 
 

@@ -27,7 +27,7 @@ from tests.support.servers import Server, redis_binary, valkey_binary, wait_unti
 
 pytestmark = pytest.mark.slow
 
-NO_FAILOVER = ("--cluster-node-timeout", "60000")
+NO_FAILOVER = ("--cluster-node-timeout", "20000")
 WAKE_S = 15.0
 DURABLE = ("--appendonly", "yes", "--appendfsync", "always")
 ORDERS_SLOT = key_slot(b"{orders:0}")
@@ -172,7 +172,7 @@ async def test_waiting_readers_wake_after_a_move(shards: Cluster, monkeypatch: p
 async def test_a_move_warns_of_delayed_jobs_only_together_with_a_failure(
     binary: str, failure: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    with a_cluster(2, 1, *NO_FAILOVER, "--appendonly", "yes", binary=binary) as cluster:
+    with a_cluster(2, 1, *NO_FAILOVER, *DURABLE, binary=binary) as cluster:
         source = cluster.master_of(ORDERS_SLOT)
         [target] = [node for node in cluster.nodes[:2] if node is not source]
         async with Engine.open(Settings(storage_url=cluster.url)) as engine, asyncio.timeout(90):

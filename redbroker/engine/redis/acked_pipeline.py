@@ -12,7 +12,7 @@ WAIT counts every client that replicates from the master. ROLE lists them by nam
 
 WAIT blocks its connection, so its timeout is `WAIT_SLICE_MS`. Scripts whose replicas have not acknowledged by then
 are covered by the next group's WAIT too, until their own timeout. But each WAIT is for the newest write, so none
-succeeds while a replica stays behind. Therefore such a script also ends when the offsets in ROLE have passed it.
+succeeds while a replica stays behind. Therefore such a script also ends when all offsets in ROLE have passed it.
 
 A master can lose a write and still count its replicas: if it followed another master for a moment and was promoted
 again. If WAIT follows its script directly, there is no time for that. Otherwise (the next group's WAIT, or a worker

@@ -79,7 +79,7 @@ async def test_a_service_follows_its_server_into_a_cluster(binary: str) -> None:
             await work(2)
             await asyncio.to_thread(move_to_new_master, old, new, ["orders:0", "sums:0", "meta"])
             await work(3)
-        assert handled == [1, 2, 3]
+        assert set(handled) == {1, 2, 3}  # the server can be killed before a commit
         assert new.command("XLEN", "rb:{orders:0}:log") == 3
 
 
@@ -108,8 +108,7 @@ async def test_a_cluster_of_one_can_become_a_single_server_again() -> None:
             await until(lambda: storage.cluster)
             await load.goes_on()
             await asyncio.to_thread(restart, server, DURABLE)
-            await storage.masters.refresh()
-            assert not storage.cluster
+            await until(lambda: storage.masters.refresh_soon() or not storage.cluster)
             await load.goes_on()
 
 

@@ -63,6 +63,7 @@ async def follow(fix: str, url: str) -> None:
 
 async def test_a_large_partition_moves_after_all_servers_are_upgraded(old_cluster: Cluster) -> None:
     url = old_cluster.url
+    old_cluster.nodes[0].command("CONFIG", "SET", "appendfsync", "always")  # it will be killed
     async with Engine.open(Settings(storage_url=url)) as engine:
         await create_on(engine, old_cluster.nodes[0], 5)
         topic = await create_on(engine, old_cluster.nodes[0], 30)

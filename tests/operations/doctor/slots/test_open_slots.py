@@ -59,7 +59,7 @@ class Scene(NamedTuple):
     async def assert_repaired(self) -> None:
         for node in self.cluster.nodes:
             assert b"[" not in node.command("CLUSTER", "NODES")
-            assert node.command("CONFIG", "GET", "cluster-node-timeout")[1] == b"60000"
+            assert node.command("CONFIG", "GET", "cluster-node-timeout")[1] == b"20000"
         await assert_whole_and_writable(self.cluster, self.engine, self.topic, BATCHES)
 
 
