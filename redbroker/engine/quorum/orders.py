@@ -15,10 +15,12 @@ ordered to.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
+from redbroker.base.folded_log import Reminders
 from redbroker.engine.quorum.cluster_node import build_required_config, read_myself, serves_slots
 from redbroker.engine.redis.connection import CommandRejected, Connection, connected
 from redbroker.engine.redis.queries import ask, ask_allowing_errors
@@ -37,6 +39,13 @@ KILL_LINK = ("CLIENT", "KILL", "TYPE", "master")
 TAKE_OVER = ("EVAL", "redis.set_repl(redis.REPL_NONE) return redis.call('CLUSTER', 'FAILOVER', 'TAKEOVER')", 0)
 """In a takeover, Valkey deletes the keys that are left of a moved slot. Outside this script, it would replicate the
 command like a write, and the other replicas would take over, too, and crash. The deletions are still replicated."""
+STRANDED_SLOTS = (
+    "{copy} has slots that its successor {master} does not have, because it has failed just after their move. Their"
+    " partitions have stopped. fix: with Valkey, run `CLUSTER MIGRATESLOTS SLOTSRANGE {ranges} NODE {master_id}` on"
+    " {copy}; with Redis, move these ranges to {master} as docs/guides/grow-and-shrink.md shows"
+)
+
+log = logging.getLogger("redbroker.engine.quorum.keeper")
 
 
 class Fenced(Exception):
@@ -54,6 +63,7 @@ class Orders:
         self._term = term
         self._redis_cluster = redis_cluster
         self._step = 0
+        self._reminders = Reminders(log)
 
     async def lead(self, order: Lead, run_id: str, shard: Shard, key: bytes) -> tuple[str, int]:
         """Make `order.copy` the master, and write its copy list to `key`: the copies that acks=all waits for.
@@ -93,7 +103,7 @@ class Orders:
         async with self._connect_to_run(order.copy, run_id) as connection:
             await self._ask(connection, self._build_config_command(order.copy), KILL_LINK)
             if self._redis_cluster:
-                await self._follow_in_cluster(connection, order.master)
+                await self._follow_in_cluster(connection, order.copy, order.master)
             else:
                 follow = ("REPLICAOF", *parse_address(order.master))
                 await self._run_transaction(connection, key, epoch, follow, KILL_CLIENTS)
@@ -125,11 +135,12 @@ class Orders:
             asking = str(reply).startswith("ASK ")
         raise ConnectionError(f"the old copy list cannot be deleted: {reply}")
 
-    async def _follow_in_cluster(self, connection: Connection, master: str) -> None:
+    async def _follow_in_cluster(self, connection: Connection, copy: str, master: str) -> None:
         """Attach a replica in a Redis Cluster to `master` if it follows another node, and disconnect its clients.
 
         If the server is still a master with slots, it is not attached: Redis makes it a replica when it notices that
         they have another master. But if some have moved to another shard, it can remain a master without slots.
+        If `master` has missed that slots have arrived, the server keeps these, with their only data. That is logged.
 
         Nothing is attached either if `master` serves no slots. This may then be a late order of a former leader of the
         voters, and `master` a former master that lacks writes.
@@ -137,8 +148,12 @@ class Orders:
         (nodes,) = await self._ask(connection, ("CLUSTER", "NODES"))
         (master_id,) = await ask(parse_address(master), self._access, ("CLUSTER", "MYID"), timeout_s=ORDER_S)
         myself = read_myself(nodes)
-        is_astray = not myself.slots and myself.master != master_id.decode()
-        if is_astray and serves_slots(nodes, master_id):
+        if myself.master != master_id.decode() and serves_slots(nodes, master_id):
+            if myself.slots:
+                ranges = " ".join(f"{first} {last}" for first, last in myself.slots)
+                message = STRANDED_SLOTS.format(copy=copy, master=master, ranges=ranges, master_id=master_id.decode())
+                self._reminders.warn("%s", message)
+                return  # the operator's connection must stay open
             await self._ask(connection, ("CLUSTER", "REPLICATE", master_id))
         await self._ask(connection, KILL_CLIENTS)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 
 import pytest
 
@@ -10,6 +11,7 @@ from redbroker.engine.keys import copies_key
 from redbroker.engine.quorum.orders import Orders
 from redbroker.engine.redis.target import Access
 from redbroker.engine.slots import key_slot
+from redbroker.engine.storage import parse_info
 from redbroker.machines.quorum.shard import Follow, Lead
 from redbroker.machines.quorum.state import Shard
 from tests.support.clusters import a_cluster
@@ -28,6 +30,10 @@ KEY = b"b"  # the first of two masters has its slot
 def orders(monkeypatch: pytest.MonkeyPatch) -> Orders:
     monkeypatch.setattr("redbroker.engine.quorum.orders.ORDER_S", 30)  # nothing repeats an order here
     return Orders(Access(), term=1, redis_cluster=True)
+
+
+def read_current_epoch(node: Server) -> str:
+    return parse_info(node.command("CLUSTER", "INFO"))["cluster_current_epoch"]
 
 
 def read_owner_port(node: Server, slot: int) -> int | None:
@@ -67,3 +73,32 @@ def test_a_master_becomes_a_replica_only_if_it_has_no_slots(orders: Orders) -> N
         former.command("CLUSTER", "FLUSHSLOTS")
         asyncio.run(orders.follow(order, former.info("run_id"), epoch=1, key=copies_key(0)))
         assert former.command("ROLE")[:3] == [b"slave", b"127.0.0.1", master.port]
+
+
+@pytest.mark.long
+def test_slots_that_the_successor_has_missed_are_named_with_a_command_that_recovers_them(
+    orders: Orders, caplog: pytest.LogCaptureFixture
+) -> None:
+    slot = key_slot(KEY)
+    durable = ("--appendonly", "yes", "--appendfsync", "always", "--enable-debug-command", "local")
+    with a_cluster(2, 1, *OPTIONS, *durable) as cluster:
+        source, target, _, successor = cluster.nodes
+        target.command("CLUSTER", "BUMPEPOCH")  # as the guide says: the move then needs no new epoch
+        source.command("SET", KEY, "kept")
+        wait_until(lambda: len({read_current_epoch(node) for node in cluster.nodes}) == 1)
+        successor.command("DEBUG", "DROP-CLUSTER-PACKET-FILTER", -2)  # all of them
+        cluster.migrate_atomically(slot, target)
+        target.kill()
+        successor.command("CLUSTER", "FAILOVER", "TAKEOVER")
+        successor.command("DEBUG", "DROP-CLUSTER-PACKET-FILTER", -1)
+        target.start()
+
+        def follow() -> None:
+            order = Follow(target.address, successor.address)
+            asyncio.run(orders.follow(order, target.info("run_id"), epoch=1, key=copies_key(0)))
+
+        wait_until(lambda: follow() or "Their partitions have stopped" in caplog.text)
+        wait_until(lambda: read_owner_port(successor, slot) == target.port)
+        target.command(*re.findall("`(.*)`", caplog.text)[0].split())
+        wait_until(lambda: follow() or target.info("role") == "slave")
+        wait_until(lambda: successor.command("GET", KEY) == b"kept")

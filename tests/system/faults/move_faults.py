@@ -19,6 +19,7 @@ from functools import partial
 from typing import Any, Literal
 
 from redbroker.engine.quorum import copy_changes
+from redbroker.engine.quorum.cluster_node import read_myself, serves_slots
 from redbroker.engine.slots import key_slot
 from redbroker.engine.storage import parse_hash
 from tests.support.servers import Server, wait_until
@@ -141,22 +142,26 @@ def restart_as_replica(nemesis: Nemesis, victim: Server, replicas: list[Server])
     """Wait until a replica has replaced a killed master, and then restart that master.
 
     Valkey leaves it a master without slots if it has missed both the handover and the failover. Without voters, a
-    person must then make it a replica.
+    person must then make it a replica. If its successor has missed the handover, it keeps the moved slots, and a person
+    must move them.
     """
     try:
         wait_until(lambda: any(map(is_master, replicas)), STEP_S, "a replica is promoted")
     finally:
         alive(victim)
-    if nemesis.world.voters:
-        return
 
     def follows() -> bool:
         for successor in filter(is_master, replicas):
-            if is_master(victim):  # the command fails while it has slots
-                victim.command("CLUSTER", "REPLICATE", successor.command("CLUSTER", "MYID"))
+            successor_id = successor.command("CLUSTER", "MYID")
+            nodes = victim.command("CLUSTER", "NODES")
+            bounds = [bound for slot_range in read_myself(nodes).slots for bound in slot_range]
+            if bounds and serves_slots(nodes, successor_id):
+                victim.command("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *bounds, "NODE", successor_id)
+            elif is_master(victim) and not nemesis.world.voters:  # the command fails while it has slots
+                victim.command("CLUSTER", "REPLICATE", successor_id)
         return not is_master(victim)
 
-    wait_until(follows, STEP_S, "the former master is a replica")
+    wait_until(follows, 3 * STEP_S, "the former master is a replica")
 
 
 def find_replicas(nemesis: Nemesis, master: Server) -> list[Server]:
@@ -246,6 +251,11 @@ def kill_after_move(nemesis: Nemesis, side: Side) -> Fault:
     move = draw_atomic_move(nemesis)
     victim = move.get_master(side)
     replicas = find_replicas(nemesis, victim)
+    if nemesis.world.voters:  # as the guide says: the move then needs no epoch that its replicas could miss
+        _, epoch = move.target.command("CLUSTER", "BUMPEPOCH").split()
+        line = b"cluster_current_epoch:%b\r" % epoch
+        nodes = nemesis.world.storage.nodes
+        wait_until(lambda: all(line in node.command("CLUSTER", "INFO") for node in nodes), STEP_S, "all know the epoch")
     move.start_and_hold()
     move.release()
     move.wait_for("success", move.target)
