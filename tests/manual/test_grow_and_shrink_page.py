@@ -275,7 +275,9 @@ def test_a_server_with_a_replica_and_a_password_grows(tmp_path: Path, cleanup: c
         operator.start("B", "C", "D", "A2", "B2", "C2", "D2", config=cluster_config)
         operator.run(add_five_servers + wait_for_replicas + moves.to_three + add_fourth_master + moves.to_four)
     with steps.measure("shrink to three masters"):
-        operator.run(moves.back_to_three + remove_fourth_master)
+        # While the emptied servers load the data of their new master, the function says to run it again.
+        back_to_three = moves.back_to_three.replace("resume_failover", "until resume_failover; do sleep 1; done")
+        operator.run(back_to_three + remove_fourth_master)
         operator.stop("D2", "D")
 
     traffic.finish_and_check()

@@ -203,7 +203,7 @@ class ReplicaCounts:
         """Log each master whose number of missing replicas has changed. In a cluster, the change must have lasted."""
         missing = self._find_missing(topology)
         now_s = asyncio.get_running_loop().time()
-        delay_s = SETTLING_POLLS * self._interval_s if topology.lists_all_nodes else 0.0
+        delay_s = SETTLING_POLLS * self._interval_s if topology.cluster and topology.lists_unreachable else 0.0
         addresses = {master.address for master in topology.masters}
         self._missing = {address: counts for address, counts in self._missing.items() if address in addresses}
         changed = [address for address in addresses if missing.get(address) != self._missing.get(address)]
