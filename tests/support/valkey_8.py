@@ -10,7 +10,6 @@ from tests.support.tools import missing, need
 
 FOLDER = Path(__file__).parents[2] / ".venv" / "valkey-8"
 KEYRING = Path("/usr/share/keyrings/debian-archive-keyring.gpg")
-SOURCE = f"deb [signed-by={KEYRING} target=Packages] http://deb.debian.org/debian trixie main\n"
 PACKAGES = ("valkey-tools", "libc6", "libatomic1", "libjemalloc2", "liblzf1", "libssl3t64", "libsystemd0")
 
 
@@ -27,13 +26,23 @@ def install_valkey_8() -> str:
     return str(server)
 
 
+def find_mirror() -> str:
+    """Return the address from which this system gets the packages of Debian."""
+    command = [need("apt-get"), "indextargets", "--no-release-info", "--format", "$(REPO_URI)"]
+    addresses = subprocess.check_output(command, text=True).split()
+    mirrors = [address for address in addresses if address.endswith("/debian/")]
+    if not mirrors:
+        missing("a source of Debian's packages")
+    return mirrors[0]
+
+
 def unpack_packages() -> None:
     """Download the packages with a separate state of apt, and unpack them into FOLDER."""
     if not KEYRING.exists():
         missing("debian-archive-keyring")
     with tempfile.TemporaryDirectory() as name:
         state = Path(name)
-        (state / "sources.list").write_text(SOURCE)
+        (state / "sources.list").write_text(f"deb [signed-by={KEYRING} target=Packages] {find_mirror()} trixie main\n")
         (state / "status").touch()
         options = {
             "Dir::Etc::SourceList": state / "sources.list",
