@@ -37,6 +37,7 @@ WAIT_S_MAX = 2.0
 COMMAND_S_MAX = 900
 MEMORY_FOLDER = "/dev/shm" if sys.platform == "linux" else None
 """It has the files in which servers keep their slots, because older servers flush these for each slot that moves."""
+AWAIT_AGREEMENT = "until redis-cli --cluster check $A > /dev/null; do sleep 1; done\n"
 RESTART = "restart as a cluster"
 SHARED_MACHINE = """
 appendfsync everysec
@@ -153,7 +154,7 @@ class Operator:
         """Move slots. Check that these masters share them evenly, and that the large partition has moved."""
         large_slot = self.servers["A"].command("CLUSTER", "KEYSLOT", f"{LARGE_TOPIC}:0")
         before = self.read_slots()
-        self.run(commands)
+        self.run(commands + AWAIT_AGREEMENT)
         after = self.read_slots()
         shares = {name: len(slots) for name, slots in after.items()}
         assert shares == pytest.approx(dict.fromkeys(masters, 16384 / len(masters)), abs=5)
@@ -273,7 +274,8 @@ def test_a_server_with_a_replica_and_a_password_grows(tmp_path: Path, cleanup: c
         operator.run(take_all_slots)
     with steps.measure("grow to four masters"):
         operator.start("B", "C", "D", "A2", "B2", "C2", "D2", config=cluster_config)
-        operator.run(add_five_servers + wait_for_replicas + moves.to_three + add_fourth_master + moves.to_four)
+        operator.run(add_five_servers + wait_for_replicas + moves.to_three + AWAIT_AGREEMENT)
+        operator.run(add_fourth_master + moves.to_four + AWAIT_AGREEMENT)
     with steps.measure("shrink to three masters"):
         # While the emptied servers load the data of their new master, the function says to run it again.
         back_to_three = moves.back_to_three.replace("resume_failover", "until resume_failover; do sleep 1; done")
