@@ -15,11 +15,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Hashable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from redbroker.app.calls.outage_hint import format_outage_hint
 from redbroker.app.calls.outage_rule import EARLY_CALL, Call, OutageRule
-from redbroker.app.retries import Retry, list_causes
+from redbroker.app.calls.probes import Finding, Probes
+from redbroker.app.retries import Retry
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.error_text import format_error, format_error_location
 from redbroker.base.periodic import repeat_after
@@ -35,16 +36,6 @@ QUIET_S = 1.0
 """Without an independent probe, a shorter wait is not logged: it is a hiccup, or the fault of one record or job."""
 REMINDER_S = 60.0
 REASON_LENGTH_MAX = 300
-
-
-class DatabaseProbe(Protocol):
-    """Finds out whether the databases of an app's inboxes and outbox can be reached."""
-
-    def is_connection_error(self, error: BaseException) -> bool: ...
-    def is_server_full(self, error: BaseException) -> bool: ...
-    def note_error(self, error: BaseException) -> None: ...
-    async def is_reachable(self) -> bool: ...
-    async def close(self) -> None: ...
 
 
 class Dependency:
@@ -197,11 +188,11 @@ class Outages:
     A `function` is any hashable that stands for one of the user's functions, and `work` one for a record or job.
     """
 
-    def __init__(self, name: str, clock: Clock, database_probe: DatabaseProbe | None) -> None:
+    def __init__(self, name: str, clock: Clock, probes: Probes) -> None:
         self._name = name
         self._clock = clock
-        self._database_probe = database_probe
-        self._database = Dependency(name, clock, self._note_change, probe=self._is_database_reachable)
+        self._probes = probes
+        self._database = Dependency(name, clock, self._note_change, probe=probes.can_serve)
         self._by_function: dict[Hashable, Dependency] = {}
         self._dependency_of: dict[Hashable, Dependency] = {}  # for each suspect
         self._was_waiting = False
@@ -241,22 +232,18 @@ class Outages:
         uses_database  whether each call needs the database, so that a timeout is a reason to probe it
         name           as in `OutageRule.fail`
         """
-        probe = self._database_probe
-        has_lost_connection = probe is not None and probe.is_connection_error(error)
-        has_timed_out = uses_database and any(isinstance(cause, TimeoutError) for cause in list_causes(error))
+        finding = await self._probes.examine(error, uses_database=uses_database)
         database = self._database
-        if probe is not None and (has_lost_connection or has_timed_out):
-            probe.note_error(error)
+        if finding in (Finding.AWAY, Finding.INTERRUPTED):
             database.note_cause(error)
-            is_known_outage = database.since_ms is not None or probe.is_server_full(error)
-            if is_known_outage or not await self._is_database_reachable():
+            if finding is Finding.AWAY:
                 self._move(work, database)
                 database.rule.forget(work)  # the probe has cleared it of its earlier failures
                 database.rule.fail(work, EARLY_CALL, has_untried=True)
                 database.begin_outage()
                 database.log_outage()
                 return True
-        if retry._lists_as_outage(error):
+        if finding is Finding.AS_LISTED or retry._lists_as_outage(error):
             if function not in self._by_function:
                 self._by_function[function] = Dependency(self._name, self._clock, self._note_change)
             dependency = self._by_function[function]
@@ -268,7 +255,7 @@ class Outages:
                 dependency.note_cause(error)
                 dependency.begin_outage()
                 return True
-        elif has_lost_connection:  # a stale connection, a short outage, or work that breaks its connection
+        elif finding is Finding.INTERRUPTED:
             self._move(work, database)
             if not database.rule.fail(work, database.rule.begin_call(), has_untried=True):
                 return True
@@ -289,8 +276,7 @@ class Outages:
 
     def format_hint(self, error: BaseException, retry: Retry | None) -> str:
         """Return how work could have waited for this error, or "" if that needs no option or would not help."""
-        probe = self._database_probe
-        if probe is not None and probe.is_connection_error(error):
+        if self._probes.concerns(error):
             return ""
         return format_outage_hint(error, retry)
 
@@ -338,8 +324,7 @@ class Outages:
     async def close(self) -> None:
         """Stop probing. Call it when no work waits any more."""
         await cancel_and_wait(*(dependency.timer for dependency in self._list_dependencies()))
-        if self._database_probe is not None:
-            await self._database_probe.close()
+        await self._probes.close()
 
     def _list_dependencies(self) -> Sequence[Dependency]:
         return [self._database, *self._by_function.values()]
@@ -349,10 +334,6 @@ class Outages:
         if self._dependency_of.get(work) is not dependency:
             self.forget(work)
             self._dependency_of[work] = dependency
-
-    async def _is_database_reachable(self) -> bool:
-        assert self._database_probe is not None
-        return await self._database_probe.is_reachable()
 
     def _note_change(self) -> None:
         is_waiting = self.health() is not None

@@ -13,7 +13,7 @@ from redbroker.client.errors import UndeclaredTypeError
 from redbroker.settings.config import SettingsError
 
 if TYPE_CHECKING:
-    from redbroker.app.calls.outages import DatabaseProbe
+    from redbroker.app.calls.probes import DatabaseProbe
     from redbroker.app.calls.runner import Runner
     from redbroker.app.config import AppConfig
     from redbroker.app.declarations.typed_topic import TypedTopic

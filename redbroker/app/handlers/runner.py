@@ -25,7 +25,8 @@ from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.hooks import Hook
 from redbroker.app.calls.labels import build_own_label, format_function_names
 from redbroker.app.calls.outage_reporter import OutageReporter
-from redbroker.app.calls.outages import DatabaseProbe, Outages
+from redbroker.app.calls.outages import Outages
+from redbroker.app.calls.probes import Probes
 from redbroker.app.calls.runner import Runner
 from redbroker.app.handlers.batch_executor import BatchExecutor
 from redbroker.app.handlers.batch_processor import BatchProcessor
@@ -94,7 +95,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         redelivery_lock: asyncio.Lock,
         hooks: Sequence[Hook],
         restart_positions: dict[TopicPartition, OffsetAndMetadata],
-        create_database_probe: Callable[[], DatabaseProbe | None] = lambda: None,
+        create_probes: Callable[[], Probes] = Probes,
     ) -> None:
         producer = instance.producer
         self.subscription = subscription
@@ -146,7 +147,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             failures=instance.failures,
             hooks=hooks,
         )
-        self.outages = Outages(self.name, self._clock, create_database_probe())
+        self.outages = Outages(self.name, self._clock, create_probes())
         self._outage_reporter = OutageReporter(
             self._connection.engine,
             subscription.group,

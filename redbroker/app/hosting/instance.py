@@ -19,6 +19,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, cast
 
 from redbroker.app.calls.django_connections import SHARED_CONNECTIONS, uses_django
+from redbroker.app.calls.probes import Probes
 from redbroker.app.calls.supervisor import Supervisor
 from redbroker.app.calls.threads import install_context_executor
 from redbroker.app.declarations.name_collisions import check_names
@@ -564,7 +565,7 @@ class Instance:
                 redelivery_lock=redelivery_lock,
                 hooks=declared.hooks.handler,
                 restart_positions={},
-                create_database_probe=declared.create_database_probe,
+                create_probes=lambda: Probes(declared.create_database_probe()),
             )
             factories.append(make_runner)
         if self._workers:
@@ -606,7 +607,7 @@ class Instance:
                 hooks=self._declared.hooks.job,
                 processes=self._processes,
                 demands=demands,
-                create_database_probe=self._declared.create_database_probe,
+                create_probes=lambda: Probes(self._declared.create_database_probe()),
             )
             factories.append(make_queue_runner)
         return factories

@@ -25,8 +25,8 @@ from redbroker.base.background import TaskSet
 
 if TYPE_CHECKING:
     from redbroker.app.calls.outage_rule import Call
-    from redbroker.app.calls.outages import DatabaseProbe
     from redbroker.app.calls.permit import Permit
+    from redbroker.app.calls.probes import Probes
     from redbroker.app.jobs.limits.limiter import Limiter
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.retries import Retry
@@ -68,14 +68,14 @@ class JobOutages:
         self,
         name: str,
         clock: Clock,
-        database_probe: DatabaseProbe | None,
+        probes: Probes,
         *,
         functions: Collection[str],
         has_untried: Callable[[str], bool],
         can_hold: bool,
     ) -> None:
-        self.outages = Outages(name, clock, database_probe)
-        self._database_probe = database_probe
+        self.outages = Outages(name, clock, probes)
+        self._probes = probes
         self._can_hold = can_hold
         self._clock = clock
         self._has_untried = has_untried
@@ -160,8 +160,7 @@ class JobOutages:
         function = self.held.get(job)
         if function is not None and job not in self._unanswered[function]:  # a success has counted since it failed
             return False
-        probe = self._database_probe
-        return retry._lists_as_outage(error) or (probe is not None and probe.is_connection_error(error))
+        return retry._lists_as_outage(error) or self._probes.concerns(error)
 
     # --- for the executor ----------------------------------------------------------------------------------------
 

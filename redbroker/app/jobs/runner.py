@@ -50,7 +50,7 @@ from redbroker.engine.shares.limits import WHOLE_QUEUE
 
 if TYPE_CHECKING:
     from redbroker.app.calls.hooks import Hook
-    from redbroker.app.calls.outages import DatabaseProbe
+    from redbroker.app.calls.probes import Probes
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.own_process import OwnProcesses
     from redbroker.app.jobs.worker import Worker
@@ -81,7 +81,7 @@ class QueueRunner(Runner):
         hooks: Sequence[Hook],
         processes: OwnProcesses,
         demands: defaultdict[str, Demand],
-        create_database_probe: Callable[[], DatabaseProbe | None],
+        create_probes: Callable[[], Probes],
     ) -> None:
         super().__init__()
         engine = instance.connection.engine
@@ -129,7 +129,7 @@ class QueueRunner(Runner):
         self._job_outages = JobOutages(
             self.name,
             clock,
-            create_database_probe(),
+            create_probes(),
             functions=worker.targets,
             has_untried=self._has_waiting_job,
             can_hold=not store.has_only_kafka_apis,
