@@ -1,0 +1,243 @@
+"""Decides whether a failed call of a subscription or queue uses an attempt, and logs and reports the outages.
+
+    call = watch.begin_call(function)
+    it succeeds:                 watch.note_success(function, key, call)
+    it fails:                    verdict = await watch.judge(function, key, call, error, retry)
+    its key has no work left:    watch.forget(key)
+
+`Probes` answers for what can be asked, and `FaultRule` for the errors in `Retry.outage_on`. The caller keeps the work
+that waits, and tries some of it after each `compute_delay_s`.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any
+
+from redbroker.app.calls.fault_rule import EARLY_CALL, Call, FaultRule
+from redbroker.app.calls.outage_hint import format_outage_hint
+from redbroker.app.calls.probes import Finding, Probes
+from redbroker.base.error_text import format_error, format_error_location
+
+if TYPE_CHECKING:
+    from redbroker.app.retries import Retry
+    from redbroker.client.clock import Clock
+
+log = logging.getLogger("redbroker.client.app.outages")
+
+DELAYS_S = (0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 4.0)
+FAILURES_IN_A_ROW_MAX = 100
+"""After so many, work that was never tried waits, too, so that a dead server gets few calls."""
+INTERRUPTIONS_MAX = 2
+"""So often in a row may work lose its connection to a database that serves, before that uses an attempt."""
+QUIET_S = 1.0
+"""Without a failed probe, a shorter wait is not logged: it is a hiccup, or the fault of one key."""
+REMINDER_S = 60.0
+REASON_LENGTH_MAX = 300
+PROBED = object()
+"""Takes the place of the function in an outage of something that `Probes` asks."""
+
+
+class Verdict(Enum):
+    """What becomes of work whose call has failed."""
+
+    COUNTS = auto()
+    """It has used an attempt."""
+    AWAY = auto()
+    """It runs again after a delay, when `OutageWatch.can_serve` returns True."""
+    SUSPECT = auto()
+    """It runs again as a probe, or when `on_due` or `list_accused` names its key."""
+
+
+def compute_delay_s(round_count: int) -> float:
+    """Return the delay before the next round of probes, after so many rounds without a success."""
+    return DELAYS_S[min(round_count, len(DELAYS_S) - 1)]
+
+
+def format_reason(error: BaseException) -> str:
+    """Return one line that says why work waits."""
+    first_line = format_error(error).splitlines()[0]  # SQLAlchemy adds the statement and its arguments
+    return first_line[:REASON_LENGTH_MAX] + format_error_location(error)
+
+
+@dataclass(slots=True)
+class Outage:
+    """`since_ms` is on the wall clock, and the other times are on the monotonic one."""
+
+    since_ms: int
+    since_s: float
+    reason: str = ""
+    logged_s: float | None = None
+
+
+class OutageWatch:
+    """The outages of one subscription or queue. `name` begins its log lines, as in "Queue mails".
+
+    A `function` is any hashable that stands for one of the user's functions, and a `key` one for work that waits
+    together.
+    """
+
+    def __init__(self, name: str, clock: Clock, probes: Probes) -> None:
+        self._name = name
+        self._clock = clock
+        self._probes = probes
+        self._rules: defaultdict[Hashable, FaultRule] = defaultdict(FaultRule)
+        self._outages: dict[Hashable, Outage] = {}  # by function, or `PROBED`
+        self._excused: defaultdict[Hashable, set[Hashable]] = defaultdict(set)  # the keys that wait for each of these
+        self._interruptions = Counter[Hashable]()
+        self.failed_keys: dict[Hashable, Hashable] = {}
+        """The keys that `forget` must be called for, each with its function, or `PROBED`."""
+        self.count = 0
+        """How many outages have begun."""
+        self.on_change: Callable[[], object] = lambda: None
+        """Called when an outage begins or ends."""
+        self.on_due: Callable[[list[Hashable]], object] = lambda keys: None
+        """Called with suspects that should run again now, because other work has succeeded."""
+
+    def begin_call(self, function: Hashable) -> Call:
+        """Note that a call of a function begins. Pass the result to `note_success` or `judge`."""
+        return self._rules[function].begin_call() if self.failed_keys else EARLY_CALL
+
+    def note_success(self, function: Hashable, key: Hashable, call: Call) -> None:
+        """Note that a call has done work, and forget its key. Leave out the calls that an inbox has skipped."""
+        if call is EARLY_CALL:
+            return
+        due_keys = self._rules[function].succeed(key, call)
+        if due_keys or key in self._excused[function]:
+            self._end(function, "the outage has ended after %.1f s.")
+        if key in self._excused[PROBED]:
+            self._end(PROBED, "the outage has ended after %.1f s.")
+        self.forget(key)
+        if due_keys:
+            self.on_due(due_keys)
+
+    async def judge(
+        self,
+        function: Hashable,
+        key: Hashable,
+        call: Call,
+        error: BaseException,
+        retry: Retry,
+        *,
+        was_at_fault: bool = False,
+        uses_database: bool = False,
+    ) -> Verdict:
+        """Return what becomes of work whose call has failed.
+
+        was_at_fault   whether `is_at_fault` was true after an earlier attempt of this work
+        uses_database  whether each call needs the database of an inbox
+        """
+        finding = await self._probes.examine(error, uses_database=uses_database)
+        if finding is Finding.AWAY:
+            self._move(key, PROBED)
+            self._interruptions.pop(key, None)
+            self._excuse(PROBED, key, error)
+            return Verdict.AWAY
+        if finding is Finding.AS_LISTED or retry._lists_as_outage(error):
+            self._move(key, function)
+            if self._rules[function].fail(key, call, was_at_fault=was_at_fault):
+                self._stop_excusing(function, key)
+                return Verdict.COUNTS
+            self._excuse(function, key, error)
+            return Verdict.SUSPECT
+        if finding is Finding.INTERRUPTED and self._interruptions[key] < INTERRUPTIONS_MAX:
+            self._move(key, PROBED)
+            self._interruptions[key] += 1
+            return Verdict.AWAY
+        self.forget(key)
+        return Verdict.COUNTS
+
+    def is_at_fault(self, key: Hashable) -> bool:
+        """Return whether the last failure of a key has counted, although its error is one of an outage."""
+        function = self.failed_keys.get(key, PROBED)
+        return function is not PROBED and key not in self._excused[function]
+
+    async def can_serve(self) -> bool:
+        """Return whether the work whose verdict was `AWAY` can run again."""
+        if await self._probes.can_serve():
+            return True
+        self._log(PROBED)
+        return False
+
+    def list_accused(self) -> list[Hashable]:
+        """Return the keys whose next failure would count. Each round of probes should try them."""
+        return [key for rule in self._rules.values() for key in rule.list_accused()]
+
+    def forget(self, key: Hashable) -> None:
+        """Drop what is known of a key whose work is done, or is left to another process."""
+        if key in self.failed_keys:
+            function = self.failed_keys.pop(key)
+            self._interruptions.pop(key, None)
+            self._rules[function].forget(key)
+            self._stop_excusing(function, key)
+
+    def format_hint(self, error: BaseException, retry: Retry | None) -> str:
+        """Return how work could have waited for this error, or "" if that needs no option or would not help."""
+        return "" if self._probes.concerns(error) else format_outage_hint(error, retry)
+
+    def health(self, *functions: Hashable) -> dict[str, Any] | None:
+        """Return `since_ms`, `seconds` and `reason` of the oldest outage, or the oldest of `functions`, or None."""
+        for function, outage in self._outages.items():
+            if not functions or function in functions:
+                seconds = round(self._clock.now_s() - outage.since_s, 1)
+                return {"since_ms": outage.since_ms, "seconds": seconds, "reason": outage.reason}
+        return None
+
+    async def close(self) -> None:
+        """Stop probing. Call it when no work waits any more."""
+        await self._probes.close()
+
+    # --- inside --------------------------------------------------------------------------------------------------
+
+    def _move(self, key: Hashable, function: Hashable) -> None:
+        """Note what a key waits for. That can change from one call to the next."""
+        if self.failed_keys.get(key) != function:
+            self.forget(key)
+            self.failed_keys[key] = function
+
+    def _excuse(self, function: Hashable, key: Hashable, error: BaseException) -> None:
+        """Note that a key waits, and begin an outage unless there is one."""
+        self._excused[function].add(key)
+        if not self._outages:
+            self.count += 1
+        if function not in self._outages:
+            self._outages[function] = Outage(self._clock.now_ms(), self._clock.now_s())
+            self.on_change()
+        self._outages[function].reason = format_reason(error)
+        self._log(function)
+
+    def _stop_excusing(self, function: Hashable, key: Hashable) -> None:
+        """Note that a key waits no more. Without any, no call shows whether the outage goes on."""
+        self._excused[function].discard(key)
+        if not self._excused[function]:
+            self._end(function, "nothing waits for the outage any more, after %.1f s.")
+
+    def _log(self, function: Hashable) -> None:
+        """Log that an outage has begun, or every `REMINDER_S` that it goes on."""
+        outage = self._outages.get(function)
+        if outage is None:
+            return
+        now_s = self._clock.now_s()
+        seconds = now_s - outage.since_s
+        if function is not PROBED and seconds < QUIET_S:
+            return
+        if outage.logged_s is None:
+            log.warning("%s waits for the end of an outage, and uses no attempts: %s", self._name, outage.reason)
+        elif now_s - outage.logged_s >= REMINDER_S:
+            log.warning("%s still waits for the end of an outage, after %.0f s: %s", self._name, seconds, outage.reason)
+        else:
+            return
+        outage.logged_s = now_s
+
+    def _end(self, function: Hashable, message: str) -> None:
+        """End an outage, if there is one. If its beginning was logged, log `message` with its duration."""
+        outage = self._outages.pop(function, None)
+        if outage is None:
+            return
+        if outage.logged_s is not None:
+            log.warning("%s: " + message, self._name, self._clock.now_s() - outage.since_s)
+        self.on_change()
