@@ -3,8 +3,8 @@
     the key fails ─► most other work succeeds ─► the key fails again ─► and again, while other work still succeeds
       (suspect)                                      (accused)                      (at fault: it uses attempts)
 
-Nobody can be asked here, and a function may succeed without its server, by returning early. So the evidence must be
-clear. With less of it, the key only waits longer.
+There is no probe for such errors, and a function may succeed without its server, by returning early. So the
+evidence must be clear. With less of it, the key only waits longer.
 
 When a suspect succeeds, there was an outage. That explains all earlier failures, so they count against no key.
 """
