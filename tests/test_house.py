@@ -194,7 +194,7 @@ ENDLESS_LOOPS = {
     "app/handlers/runner.py": "_read_records _commit_regularly",
     "app/jobs/limits/limiter.py": "run",
     "app/jobs/limits/parked_jobs.py": "run",
-    "app/jobs/locks.py": "renew_regularly",
+    "app/jobs/locks.py": "renew_regularly soften_regularly",
     "app/jobs/membership.py": "run",
     "app/jobs/queue.py": "keep_schedules",
     "app/jobs/scheduler.py": "_send_whenever_due",

@@ -30,7 +30,7 @@ from redbroker.app.declarations.typed_topic import TypedTopic
 from redbroker.app.earlier_attributes import EarlierAttributes
 from redbroker.app.jobs.job import OnFailure
 from redbroker.app.jobs.limits.parsing import parse_limit
-from redbroker.app.jobs.options import LOCK_MS_MIN, QueueOptions
+from redbroker.app.jobs.options import DEFAULT_LOCK, LOCK_MS_MIN, QueueOptions
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.app.jobs.worker import check_on_failure
@@ -238,7 +238,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         name: str,
         *,
         value: type[V] = bytes,  # type: ignore[assignment]
-        lock: Duration = "1m",
+        lock: Duration = DEFAULT_LOCK,
         retry: Retry = DEFAULT_JOB_RETRY,
         dlq: bool | str | None = True,
         keep: Duration = "1d",
@@ -257,7 +257,8 @@ class RedBroker(StreamSources, EarlierAttributes):
 
         value        the type of the jobs' values, such as a dataclass. A queue with functions has none
         lock         how long a job is locked for one process. The app renews the locks of running jobs. If a process
-                     hangs or its machine vanishes, another one can run its jobs after this time
+                     hangs or its machine vanishes, another one can run its jobs after this time. If you set it, that
+                     also holds if the process crashes or loses its connection
         retry        when to run a failed job again. An attempt also counts if the process died. Default: 5 attempts
         dlq          the dead-letter topic for jobs that failed for the last time. True: `<name>.dlq`. None: they are
                      logged and counted. The queue counts all dead letters in this topic as its own
@@ -301,6 +302,7 @@ class RedBroker(StreamSources, EarlierAttributes):
             topic=topics[name],
             levels=tuple(topics.values()),
             lock_ms=lock_ms,
+            has_explicit_lock=lock is not DEFAULT_LOCK,
             keep_ms=keep_ms,
             retry=retry,
             dlq=dlq or None,

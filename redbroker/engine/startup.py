@@ -65,9 +65,8 @@ async def connect(settings: Settings, lifetime: Lifetime) -> RedisStorage:
     preload(settings)
     anyio_scopes.preload_backend()
     if is_embedded(settings.storage_url):
-        url = await _start_embedded(settings, lifetime)
-        no_login = dict.fromkeys(("storage_username", "storage_password_file", "credential_provider"))
-        settings = settings.model_copy(update={"storage_url": url, **no_login})
+        await _start_embedded(settings, lifetime)
+        settings = resolve_embedded(settings)
     from redbroker.engine.redis.storage import RedisStorage
 
     storage = await RedisStorage.open(settings)
@@ -75,15 +74,25 @@ async def connect(settings: Settings, lifetime: Lifetime) -> RedisStorage:
     return storage
 
 
-async def _start_embedded(settings: Settings, lifetime: Lifetime) -> str:
-    """Start or join the embedded server. Returns its URL."""
+def resolve_embedded(settings: Settings) -> Settings:
+    """Return settings with the socket in place of `embedded:`. They neither start the server nor keep it running."""
+    if not is_embedded(settings.storage_url):
+        return settings
+    from redbroker.engine.redis.embedded import EmbeddedServer
+
+    url = EmbeddedServer(embedded_directory(settings.storage_url)).url
+    no_login = dict.fromkeys(("storage_username", "storage_password_file", "credential_provider"))
+    return settings.model_copy(update={"storage_url": url, **no_login})
+
+
+async def _start_embedded(settings: Settings, lifetime: Lifetime) -> None:
+    """Start or join the embedded server."""
     from redbroker.engine.redis.embedded import EmbeddedServer
 
     server = EmbeddedServer(embedded_directory(settings.storage_url))
     lifetime.at_end(server.leave)
     await server.start()
     lifetime.run(server.watch())
-    return server.url
 
 
 def is_temporary(error: BaseException) -> bool:

@@ -50,7 +50,7 @@ LockMs = Annotated[int, Field(ge=-1, le=APPENDED // 2)]
 Offset = Annotated[int, Field(ge=-1, le=2**53)]
 Count = Annotated[int, Field(ge=0, le=IN_FLIGHT_MAX)]
 AttemptNumber = Annotated[int, Field(ge=0, lt=2**31)]
-Ending = tuple[Literal["accept", "release", "return", "renew"], Offset, Offset, Ms]
+Ending = tuple[Literal["accept", "release", "return", "renew", "soften"], Offset, Offset, Ms]
 """An acknowledgement: its type, its first and last offset, and its delay."""
 WaitingJob = tuple[Id, Ms, Ms, BoundedString, Annotated[int, Field(ge=0)]]
 """The arguments `id`, `due_ms`, `delay_ms` and `unique` of `Calls.add`, and the size of its `data`."""

@@ -56,7 +56,7 @@ if not url.startswith("kafka"):  # streams need Redis
     app.stream("orders", value=str, partitions=PARTITIONS).map(count).to("counted")
 
 
-@app.queue("exports", value=str, max_running=1).worker
+@app.queue("exports", value=str).worker
 async def export(name: str) -> None:
     note(f"job:{name}")
     await asyncio.sleep(600)

@@ -67,9 +67,15 @@ class Threads:
         self._calls: queue.SimpleQueue[QueuedCall | None] = queue.SimpleQueue()
         self._thread_count = 0
         self._idle_count = 0
+        self._living_threads = set[threading.Thread]()
         self.timed_out_calls = TimedOutCalls()
         self.late_call_count = 0
         """Calls that still run although the task that waited for them was cancelled."""
+
+    @property
+    def is_any_alive(self) -> bool:
+        """Whether a thread has not ended. After `close`, it then runs a call. This needs no event loop."""
+        return bool(self._living_threads)
 
     async def run(self, call: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         """Run a call in a thread with the caller's context, and return its result or raise its exception.
@@ -103,7 +109,9 @@ class Threads:
             self._idle_count -= 1
         else:
             self._thread_count += 1
-            threading.Thread(target=self._run_calls, name="redbroker-handler", daemon=True).start()
+            thread = threading.Thread(target=self._run_calls, name="redbroker-handler", daemon=True)
+            self._living_threads.add(thread)
+            thread.start()
         self._calls.put(queued_call)
         try:
             return await future
@@ -164,7 +172,8 @@ class Threads:
         while queued_call := self._calls.get():
             has_succeeded = queued_call()
             if not has_succeeded:
-                return
+                break
+        self._living_threads.discard(threading.current_thread())
 
     def _deliver_outcome(self, future: asyncio.Future[Any], result: Any, error: BaseException | None) -> None:
         """Pass the result or error of a call to the task that waits for it, and count its thread as idle or ended."""

@@ -125,6 +125,7 @@ class JobFetcher:
         this process locks no other jobs, which would lose an attempt."""
         self._wakeup = Wakeup()
         self._read_lock = asyncio.Lock()
+        self._refresh_due_s = self._now_s() + locks.limits.call_interval_s
         self._is_paused = False
         self._has_room = False
         self._read_count = 0  # how often a partition was read without an error
@@ -182,6 +183,9 @@ class JobFetcher:
                     with self._locks.reading():
                         may_have_more = await self._lock_jobs(max_jobs)
             if may_have_more:
+                skips_partitions = len(self._membership.partitions) > 1 and not self._read_errors
+                if skips_partitions and self._now_s() >= self._refresh_due_s:  # a read ends at the first with jobs
+                    await self._refresh_backlog()
                 prefetch.measured_since_s = self._now_s()
             elif self._is_paused:
                 await self._wakeup.wait(asyncio.Event().wait())  # only `wake` ends this wait
@@ -246,12 +250,17 @@ class JobFetcher:
         has_room.clear()
         while not has_room.is_set():
             try:
-                async with timeout(COUNT_INTERVAL_S):
+                async with timeout(min(COUNT_INTERVAL_S, self._locks.limits.call_interval_s / 2)):
                     await has_room.wait()
             except TimeoutError:
                 self._read_errors.clear()  # no read is due, so none would show that they have ended
-                with contextlib.suppress(KafkaError):
-                    await self.reader.refresh_backlog(self._membership.partitions)
+                await self._refresh_backlog()
+
+    async def _refresh_backlog(self) -> None:
+        """Count the waiting jobs. That also shows each partition that Redis can be reached, so its locks run out."""
+        self._refresh_due_s = self._now_s() + self._locks.limits.call_interval_s
+        with contextlib.suppress(KafkaError):
+            await self.reader.refresh_backlog(self._membership.partitions)
 
     async def _lock_jobs(self, max_jobs: int, *, is_search: bool = False) -> bool:
         """Lock up to `max_jobs` jobs, and start them. Return whether the caller should read again at once.

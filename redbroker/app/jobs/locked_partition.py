@@ -40,7 +40,7 @@ TOPIC_DELETED_CODES = frozenset({ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, ErrorCode
 
 Ending = Literal["accept", "release", "return"]
 """accept: the job is done. release: its attempt has failed. return: it goes back, and loses no attempt."""
-AcknowledgementType = Ending | Literal["renew"]
+AcknowledgementType = Ending | Literal["renew", "soften"]
 OnLockLost = Callable[[str, "asyncio.Task[None] | None", float, int], None]
 
 
@@ -53,6 +53,7 @@ class Outcome(NamedTuple):
 
 ACCEPTED = Outcome("accept")
 RENEWED = Outcome("renew")
+SOFTENED = Outcome("soften")
 
 
 class LockedJob:
@@ -61,10 +62,19 @@ class LockedJob:
     `task` is the task that runs the job, or None if none does. `since_s` is the time of the event loop at which the
     job began to wait; once it runs, it is the time at which it began to run. The lock was taken or last renewed no
     earlier than `renewed_s`, by the app's clock. `follows_expired_lock` says that the lock before this one has
-    expired, for example because its process died.
+    expired, for example because its process died. `may_be_too_firm` holds until `FirmLocks` has checked a firm lock.
     """
 
-    __slots__ = ("attempt", "follows_expired_lock", "partition", "record", "renewed_s", "since_s", "task")
+    __slots__ = (
+        "attempt",
+        "follows_expired_lock",
+        "may_be_too_firm",
+        "partition",
+        "record",
+        "renewed_s",
+        "since_s",
+        "task",
+    )
 
     def __init__(
         self, partition: LockedPartition, record: ConsumerRecord, attempt: int, since_s: float, renewed_s: float
@@ -75,6 +85,7 @@ class LockedJob:
         self.since_s = since_s
         self.renewed_s = renewed_s
         self.follows_expired_lock = False
+        self.may_be_too_firm = False
         self.task: asyncio.Task[None] | None = None
 
     @property
@@ -223,6 +234,7 @@ class LockedPartition:
             self._unacknowledged.pop(offset, None)
         job = LockedJob(self, record, attempt, since_s, read_began_s)
         job.follows_expired_lock = expired
+        job.may_be_too_firm = attempt >= self._limits.firm_from
         self.jobs[offset] = job
         return job
 
@@ -285,6 +297,11 @@ class LockedPartition:
                     self._on_lock_lost(job.name, job.task, job.renewed_s, 1)
         for job in renewed_jobs:
             job.renewed_s = max(job.renewed_s, began_s)  # a later renewal may have ended first
+
+    async def soften(self, jobs: Iterable[LockedJob]) -> None:
+        """Let other processes take these jobs as soon as this one seems to be gone. Raises KafkaError."""
+        if changes := merge_acknowledgements({job.record.offset: SOFTENED for job in jobs}):
+            await self.share.acknowledge(self.member_id, self._limits, changes, self.leader_epoch)
 
     async def renew_before_start(self, job: LockedJob) -> None:
         """Renew the overdue lock of a job, and return when the job may start, or is lost.

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import pairwise
 from typing import TYPE_CHECKING
 
-from redbroker.app.jobs.locked_partition import LockedPartition
+from redbroker.app.jobs.locked_partition import RETRY_S_MAX, SEND_INTERVAL_S, LockedJob, LockedPartition
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import INTERVAL_S, RateLimitedLog
@@ -70,6 +70,8 @@ class JobLocks:
         self._partitions: dict[tuple[bytes, int], dict[int, LockedPartition]] = {}
         self.has_locks = asyncio.Event()
         """Set it when jobs were locked. That starts the renewals."""
+        self.has_read = asyncio.Event()
+        """Is set at the end of each read."""
 
     @property
     def partitions(self) -> list[LockedPartition]:
@@ -152,6 +154,7 @@ class JobLocks:
         finally:
             for partition in self.partitions:
                 partition.end_read()
+            self.has_read.set()
 
     async def return_unknown_jobs(self, share: Share) -> None:
         """Put back the jobs of a partition that a read has locked, but that never arrived. They lose no attempt.
@@ -226,3 +229,48 @@ class JobLocks:
             lock_s,
             reason,
         )
+
+
+class FirmLocks:
+    """Decides which jobs keep their lock time when the connection of this process closes.
+
+    The process may live on. `first_attempts` says for each function from which attempt on its jobs have such a *firm*
+    lock. Other processes end the remaining locks within seconds.
+
+    Redis does not know the function of a job. So a read makes all locks firm that may need it, and this process then
+    softens the others. No job waits for that, and a failure only delays a takeover.
+    """
+
+    def __init__(
+        self, first_attempts: Mapping[str, int], find_function: Callable[[ConsumerRecord], str | None]
+    ) -> None:
+        self._find_function = find_function
+        self._first_attempts = first_attempts
+        self.first_attempt = min(self._first_attempts.values(), default=1)
+        """The first attempt in which a job of some function has a firm lock."""
+        self.depends_on_function = len(set(self._first_attempts.values())) > 1
+
+    async def soften_regularly(self, locks: JobLocks) -> None:
+        """After each read, soften the locks that need not be firm, until cancelled."""
+        while True:
+            await locks.has_read.wait()
+            locks.has_read.clear()
+            delay_s = SEND_INTERVAL_S
+            for partition in locks.partitions:
+                jobs = [job for job in partition.jobs.values() if job.may_be_too_firm]
+                try:
+                    await partition.soften([job for job in jobs if self._is_plain(job)])
+                except KafkaError as error:
+                    delay_s = RETRY_S_MAX
+                    if error.retriable:  # a worker of 0.10.0 rejects the call, but has made no lock firm either
+                        locks.has_read.set()
+                        continue
+                for job in jobs:
+                    job.may_be_too_firm = False
+            await asyncio.sleep(delay_s)
+
+    def _is_plain(self, job: LockedJob) -> bool:
+        if job.follows_expired_lock:  # it may kill each process, and should not reach the next one in seconds
+            return False
+        function = self._find_function(job.record)
+        return function is not None and job.attempt < self._first_attempts[function]

@@ -14,6 +14,12 @@ from redbroker.engine.shares.limits import NO_LIMIT, Limit
 from redbroker.engine.shares.shares import ShareLimits
 from redbroker.jobs.records import PRIORITIES, Priority
 
+
+class DefaultLock(str):
+    """The type of the default of `lock`, so that an explicit "1m" differs from it."""
+
+
+DEFAULT_LOCK = DefaultLock("1m")
 LOCK_MS_MIN = 1_000
 KAFKA_LOCK_MS_MAX = 3_600_000
 IN_FLIGHT_MAX = 100_000
@@ -39,6 +45,7 @@ class QueueOptions:
     value_type: Any
     limit: Limit = NO_LIMIT
     on_failure: Callable[..., object] | None = None
+    has_explicit_lock: bool = False
 
     def __post_init__(self) -> None:
         check_job_retry(self.retry)
@@ -73,7 +80,7 @@ class QueueOptions:
         """Return whether the topic with this name has jobs of this queue."""
         return name in self.topics
 
-    def build_share_limits(self, attempts_max: int, alone_from: int) -> ShareLimits:
+    def build_share_limits(self, attempts_max: int, alone_from: int, firm_from: int = 0) -> ShareLimits:
         """Return the limits with which a worker locks jobs in the share group.
 
         `attempts_max` is how many attempts Redis allows a job. `alone_from` is the lowest attempt number that can be a
@@ -86,6 +93,7 @@ class QueueOptions:
             dead_letters=True,
             one_by_one=True,
             alone_from=alone_from,
+            firm_from=firm_from,
         )
 
     @property

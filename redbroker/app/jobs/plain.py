@@ -45,7 +45,9 @@ async def check_limits_supported(store: QueueStore, queue: QueueOptions, workers
         if has_keys:
             take_permits = partial(store.take_key_permits, held_keys=[], wanted_keys=[])
         held_limits = [(name, *limit.totals, 0) for name, limit in limits.items()]
-        declare_limits = partial(take_permits, "start", sequence=0, lease_ms=0, held_limits=held_limits, wanted=[])
+        declare_limits = partial(
+            take_permits, "start", sequence=0, lease_ms=queue.lock_ms, held_limits=held_limits, wanted=[]
+        )
         try:
             await call_with_retries(declare_limits, STORE_TIMEOUT_S)
         except KafkaError as error:

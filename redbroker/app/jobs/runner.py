@@ -30,9 +30,10 @@ from redbroker.app.jobs.job_outages import JobOutages
 from redbroker.app.jobs.job_processor import JobProcessor
 from redbroker.app.jobs.lending.lent_slots import Demand, LentSlots
 from redbroker.app.jobs.lending.search_pace import SearchPace
+from redbroker.app.jobs.limits.last_permits import keep_last_permits
 from redbroker.app.jobs.limits.limiter import Limiter
 from redbroker.app.jobs.limits.parked_jobs import RemovedLimits
-from redbroker.app.jobs.locks import JobLocks
+from redbroker.app.jobs.locks import FirmLocks, JobLocks
 from redbroker.app.jobs.membership import ShareMembership
 from redbroker.app.jobs.records import BatchDecoder
 from redbroker.app.jobs.reporter import LimitReporter, Reporter
@@ -93,6 +94,7 @@ class QueueRunner(Runner):
         self.queue = queue
         self.name = f"Queue {queue.name}"
         self._engine = engine
+        self._settings = instance.connection.settings
         self._clock = clock
         self._jobs = HeldJobs()
         self._chain = Chain(
@@ -202,12 +204,17 @@ class QueueRunner(Runner):
             limiter=self._limiter,
             outages=self._job_outages,
         )
+        firm_attempts = worker.collect_firm_attempts(queue.limit, queue.has_explicit_lock)
+        self._firm_locks = FirmLocks(firm_attempts, processor.find_function)
+        # In memory, a jump of the clock is no outage.
+        self._has_real_redis = engine.presence_link is not None and not store.has_only_kafka_apis
+        firm_from = self._firm_locks.first_attempt if self._has_real_redis else 0
         self._locks = JobLocks(
             queue,
             engine,
             clock,
             member_id=member_id,
-            limits=queue.build_share_limits(*worker.attempt_limits),
+            limits=queue.build_share_limits(*worker.attempt_limits, firm_from),
             running_attempts=processor.running_attempts,
             cancel_task=self._jobs.cancel_task,
             may_have_lost=self._membership.presence.may_have_lost,
@@ -325,6 +332,8 @@ class QueueRunner(Runner):
         # `_drain` cancels these tasks first. Renewals and reports continue until the last job has ended.
         background_work = [self._membership.run(), self._finished_jobs.run(), self._outage_reporter.run()]
         background_work += [scheduler.run() for scheduler in self._schedulers]
+        if self._has_real_redis and self._firm_locks.depends_on_function:
+            background_work.append(self._firm_locks.soften_regularly(self._locks))
         if self._sets is not None:
             background_work += [self._sets.run(topic) for topic in self.queue.topics]
         if self._removed_limits is not None:
@@ -454,6 +463,10 @@ class QueueRunner(Runner):
         await self._dead_jobs.close()
         await self._fetcher.reader.close()
         self._chain.close()
+        if self._has_real_redis and self._limiter is not None and self._chain.threads.late_call_count:
+            renew = self._limiter.build_last_renewal()
+            if renew is not None:
+                await keep_last_permits(self.queue, self._settings, self._chain.threads, renew)
 
     async def _finish_jobs(self) -> None:
         """Return the waiting jobs, leave the group, let running jobs finish within `drain_s`, and acknowledge all."""

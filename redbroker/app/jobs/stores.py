@@ -11,6 +11,7 @@ from redbroker.jobs.redis_store import RedisStore
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
+    from redbroker.engine.interface import ClientEngine
     from redbroker.engine.storage import Address
     from redbroker.jobs.store import QueueStore
     from redbroker.remote.engine import RemoteEngine
@@ -22,8 +23,11 @@ def get_queue_store(sender: Sender, queue: str) -> QueueStore:
     Call this for each use instead of keeping the result: the store belongs to the app's engine, and the app gets a new
     engine when it is started again.
     """
-    engine = sender.engine
-    timeout_s = get_store_timeout_s(sender)
+    return create_queue_store(sender.engine, queue, get_store_timeout_s(sender))
+
+
+def create_queue_store(engine: ClientEngine, queue: str, timeout_s: float) -> QueueStore:
+    """Return the store of a queue in an engine. It repeats a change that fails for `timeout_s`."""
     if isinstance(engine, Engine):
         return RedisStore(engine, queue, timeout_s)
     return cast("RemoteEngine", engine).queue_store(queue, timeout_s)

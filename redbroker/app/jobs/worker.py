@@ -124,6 +124,14 @@ class Worker:
         earliest_last_attempt = min((count for count in attempt_counts if count > 2), default=USUAL_ATTEMPTS_MAX)
         return max([USUAL_ATTEMPTS_MAX, *delivery_counts]), earliest_last_attempt
 
+    def collect_firm_attempts(self, queue_limit: Limit, has_explicit_lock: bool) -> dict[str, int]:
+        """Return each function's first attempt with a firm lock: 1 with a limit or an explicit lock, else the last."""
+        first_attempts = {}
+        for name, target in self.targets.items():
+            is_always_firm = has_explicit_lock or queue_limit != NO_LIMIT or target.limit != NO_LIMIT
+            first_attempts[name] = 1 if is_always_firm else target.retry.attempts
+        return first_attempts
+
     def collect_limits(self, queue_limit: Limit) -> dict[str, Limit]:
         """Return the limit of `WHOLE_QUEUE`, and then those of the functions; nothing if there is no limit at all.
 

@@ -3,7 +3,7 @@
 * If the client closes the connection, its members are absent until they check again. If the worker closes it, or dies,
   they are not. machines/presence.py describes what follows.
 * `suspect_ids` were absent at the last check. The response also looks at a sample of the other members.
-* The sessions, permits and locks of `gone_ids` expire first, if they are still absent in `era`.
+* The sessions and locks of `gone_ids` expire first, if they are still absent in `era`. Firm locks stay.
 * With `leaves`, the member ends in order: it is neither present nor absent from now on.
 * As with LeaveGroup, a client that may read a group is trusted to name only its own members in `member_id`.
 """

@@ -51,6 +51,7 @@ API = api(
             partition         i32
             known_offset      i64  0+  =-1
             known_epoch       i32  0+  =-1
+        firm_from             i32  0+  #0
     """,
     response="""
         throttle_time_ms      i32
@@ -180,6 +181,7 @@ def build_reader(request: Any, ctx: RequestContext, on_dead: OnDead) -> ShareRea
         dead_letters=True,
         one_by_one=True,
         alone_from=request.alone_from,
+        firm_from=max(0, request.firm_from),
     )
 
     async def group_exists() -> bool:

@@ -110,7 +110,10 @@ class Presence:
         return Probe(era.decode(), _decode_ids(suspect_ids[:SUSPECTS_MAX]), _decode_ids(next_ids))
 
     async def remove_gone(self, group: str, era: str, member_ids: Sequence[str]) -> None:
-        """Let the sessions, permits and locks of these members expire now, if they are still absent in this era."""
+        """Let the sessions and locks of these members expire now, if they are still absent in this era.
+
+        Firm locks and permits stay. Soon after another takeover of partitions, this does nothing.
+        """
         reply = await self._run("expire", group, era=era, other_ids=member_ids)
         gone_ids = _decode_ids(reply)
         if not gone_ids:
@@ -159,7 +162,7 @@ class Presence:
         keys = GroupKeys(self._shares.prefix, group)
         named_ids = (member_id, *other_ids) if holder.startswith(SUBSCRIBER) else other_ids
         channels = [_format_channel(keys, named_id) for named_id in named_ids]
-        optional_keys = () if action == "probe" else (keys.head, keys.sessions, keys.beats, keys.limits)
+        optional_keys = () if action == "probe" else (keys.head, keys.sessions, keys.beats)
         script_keys = (keys.presence, *optional_keys, *channels)
         args = (action, member_id, holder, era, int(self._is_embedded), member_count, len(channels))
         return self._groups.run(group, "presence", script_keys, args)

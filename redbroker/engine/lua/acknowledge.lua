@@ -8,6 +8,7 @@
 --   return    as `release`, but the attempt does not count: the member has not handled them
 --   reject    they are finished
 --   renew     their lock begins again
+--   soften    their lock is not firm any more
 --
 -- With `dead_letters`, records that are finished without success are copied to the dead-letter topic first. They are
 -- locked for the caller, which does that. If it fails, `acquire` returns them to another one.
@@ -50,7 +51,7 @@ local wakes_members = (in_flight or 0) >= in_flight_max
 -- It is empty if `first` is greater than `last`.
 local first = 0
 local last = -1
-local attempts, due_ms
+local attempts, due_ms, is_firm
 
 -- Returns the first offset that is not finished. A record whose last lock has ended is finished, but still stored.
 local function find_first_unfinished()
@@ -86,14 +87,15 @@ local function select_range(offset)
   if lookups_left < 0 then return false end
   local stored_range = redis.call('ZREVRANGEBYSCORE', held, string.format('%d', offset), '-inf', 'LIMIT', '0', '1')[1]
   if not stored_range then return false end
-  local range_first, range_last, range_attempts, range_due_ms, range_owner = read_range(stored_range)
+  local range_first, range_last, range_attempts, range_due_ms, range_owner, is_range_firm = read_range(stored_range)
   if range_last < offset or range_owner ~= owner then return false end
   if strict == '1' and range_due_ms <= now then return false end
-  if first <= last then add_range(added, first, last, attempts, due_ms, owner) end
+  if first <= last then add_range(added, first, last, attempts, due_ms, owner, is_firm) end
   first = range_first
   last = range_last
   attempts = range_attempts
   due_ms = range_due_ms
+  is_firm = is_range_firm
   removed[#removed + 1] = stored_range
   return true
 end
@@ -124,11 +126,13 @@ for i = REST, #ARGV, 4 do
     if offset > ack_last then break end
 
     -- Apply the acknowledgement to the part of the current range from `offset` to `part_last`.
-    if first < offset then add_range(added, first, offset - 1, attempts, due_ms, owner) end
+    if first < offset then add_range(added, first, offset - 1, attempts, due_ms, owner, is_firm) end
     local part_last = math.min(ack_last, last)
     local is_exhausted = ack_type == 'release' and attempts >= attempts_max
     if ack_type == 'renew' then
-      add_range(added, offset, part_last, attempts, now + lock_ms, owner)
+      add_range(added, offset, part_last, attempts, now + lock_ms, owner, is_firm)
+    elseif ack_type == 'soften' then
+      add_range(added, offset, part_last, attempts, due_ms, owner)
     elseif ack_type == 'return' or (ack_type == 'release' and not is_exhausted) then
       local counted_attempts = ack_type == 'return' and attempts - 1 or attempts
       add_range(added, offset, part_last, counted_attempts, now + delay_ms, FREE) -- due after older ones
@@ -148,7 +152,7 @@ end
 
 -- Ignored acknowledgements write, too: the caller then waits for the copies, which may lack what finished the records.
 if #removed > 0 or (strict == '1' and next_offset) then
-  if first <= last then add_range(added, first, last, attempts, due_ms, owner) end
+  if first <= last then add_range(added, first, last, attempts, due_ms, owner, is_firm) end
   allow_when_full(shares) -- finished records leave Redis
   store_ranges(held, due, removed, added)
   store_share(shares, group, next_offset, in_flight, share_flags)

@@ -13,6 +13,9 @@
 -- have failed. Then this only applies to records whose lock has ended. If members allow some records fewer attempts,
 -- `alone_from` is the first attempt that can be the last one.
 --
+-- Locks are firm from attempt `firm_from` on, and after a lock that has ended. The flags of the group have the time of
+-- a recent call, for lib/silence.lua. With `firm_from` 0, as for Kafka's clients, neither applies.
+--
 -- After `attempts_max`, records are finished. With `dead_letters`, the caller first copies them to the dead-letter
 -- topic; then it accepts them with the owner in the result.
 --
@@ -31,10 +34,10 @@
 -- KEYS     state shares held due delayed cancelled parked
 -- ARGV     topic_id group owner initial_offset:int limit:int records_max:int whole_batches
 -- ARGV     new_first notified_epoch:int lock_ms:int attempts_max:int in_flight_max:int dead_letters
--- ARGV     one_by_one alone_from:int
+-- ARGV     one_by_one alone_from:int firm_from:int
 -- RETURNS  leader_epoch next wait_ms delayed_ms range...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock share_ranges delayed allow_when_full
+-- USES     wrong_topic clock share_ranges delayed allow_when_full silence
 
 local id, local_start, first_offset, log_end, epoch, stable =
   unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'next', 'epoch', 'stable'))
@@ -63,7 +66,8 @@ local is_alone = false -- the member has got a record that it must handle alone
 
 -- Locks the records from `first` to `last` for `new_owner`, and adds them to the reply.
 local function lock(first, last, attempts, new_owner, lock_expired)
-  add_range(added, first, last, attempts, now + lock_ms, new_owner)
+  local is_firm = (firm_from > 0 and (lock_expired or attempts >= firm_from)) or nil
+  add_range(added, first, last, attempts, now + lock_ms, new_owner, is_firm)
   add_range(acquired_ranges, first, last, attempts, lock_expired and 1 or 0, new_owner)
   acquired_count = acquired_count + last - first + 1
 end
@@ -81,6 +85,30 @@ local function limit_retry_count(length, attempts, old_owner)
     return math.max(1, math.floor(length / 2 ^ halvings))
   end
   return length
+end
+
+-- Gives the locks of all members the time back that has passed since `called_ms`.
+local function extend_locks(called_ms)
+  local old_ranges = {}
+  local new_ranges = {}
+  local from = string.format('%d', called_ms)
+  local to = string.format('%d', now + KEPT_MS_MAX)
+  for _, stored_range in ipairs(redis.call('ZRANGEBYSCORE', due, from, to, 'LIMIT', 0, 100 * RANGES_MAX)) do
+    if string.find(stored_range, ' =', 1, true) then
+      local first, last, attempts, due_ms, member, is_firm = read_range(stored_range)
+      old_ranges[#old_ranges + 1] = stored_range
+      add_range(new_ranges, first, last, attempts, end_after_silence(due_ms, called_ms, now, lock_ms), member, is_firm)
+    end
+  end
+  store_ranges(held, due, old_ranges, new_ranges)
+end
+
+local must_store_call = false
+if firm_from > 0 then
+  local called_ms = tonumber(string.match(share_flags or '', ' called=(%d+)'))
+  if in_flight > 0 and called_ms and is_silence(called_ms, now, lock_ms) then extend_locks(called_ms) end
+  must_store_call = in_flight > 0 and math.abs(now - (called_ms or 0)) > lock_ms / 10
+  share_flags = string.gsub(share_flags or '', ' called=%d+', '') .. string.format(' called=%d', now)
 end
 
 -- 1. Records that are due again.
@@ -139,7 +167,7 @@ if acquired_count < records_max and not is_alone then
 end
 
 -- 3. Store the changes, and reply.
-if #removed + #added > 0 or next_offset ~= stored_next then
+if #removed + #added > 0 or next_offset ~= stored_next or must_store_call then
   allow_when_full(shares) -- finished records leave Redis
   store_ranges(held, due, removed, added)
   store_share(shares, group, next_offset, in_flight, share_flags)

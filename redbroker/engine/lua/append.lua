@@ -42,7 +42,7 @@
 -- RETURNS  log_start leader_epoch log_end written replication_id result...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID NOT_ENOUGH_REPLICAS KAFKA_STORAGE_ERROR
 -- ERRORS   CONCURRENT_TRANSACTIONS INVALID_TXN_STATE
--- USES     reject wrong_topic leader_epoch in_sync_replicas producers later_watermark allow_when_full transactions
+-- USES     reject wrong_topic leader_epoch in_sync_replicas producers high_watermark allow_when_full transactions
 -- USES     clock delayed announce write_times
 
 local PUBLISHED_BYTES_MAX = 2048

@@ -12,7 +12,7 @@
 -- ARGV     topic_id replicas:int least:int non_replicas watermark_epoch:int watermark
 -- RETURNS  log_start leader_epoch log_end written replication_id
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID NOT_ENOUGH_REPLICAS
--- USES     reject wrong_topic allow_when_full leader_epoch in_sync_replicas later_watermark
+-- USES     reject wrong_topic allow_when_full leader_epoch in_sync_replicas high_watermark
 
 local id, stored_rid, stored_epoch, log_end, log_start, written, bumped, confirmed, first =
   unpack(redis.call('HMGET', state, 'id', 'rid', 'epoch', 'next', 'start', 'written', 'bumped', 'confirmed',

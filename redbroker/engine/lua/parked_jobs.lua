@@ -90,11 +90,11 @@ end
 
 -- Lets members acquire a part from `due_ms` on, with `uncounted` attempts less. The rest of its range stays as it is.
 local function free_part(part, due_ms, uncounted)
-  local first, last, attempts, old_due_ms, old_owner = read_range(part.range)
+  local first, last, attempts, old_due_ms, old_owner, is_firm = read_range(part.range)
   local added = {}
-  if first < part.first then add_range(added, first, part.first - 1, attempts, old_due_ms, old_owner) end
+  if first < part.first then add_range(added, first, part.first - 1, attempts, old_due_ms, old_owner, is_firm) end
   add_range(added, part.first, part.last, attempts - uncounted, due_ms, FREE)
-  if part.last < last then add_range(added, part.last + 1, last, attempts, old_due_ms, old_owner) end
+  if part.last < last then add_range(added, part.last + 1, last, attempts, old_due_ms, old_owner, is_firm) end
   store_ranges(held, due, {part.range}, added)
 end
 

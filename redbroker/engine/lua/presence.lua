@@ -7,6 +7,8 @@
 --   +<token>    a connection to a worker
 --   -           a connection to a worker, which the client has closed
 --
+-- In a share group, an entry begins with "!". To 0.10.0, which would end firm locks and permits, that is another era.
+--
 -- A call can test only the members that it names: its last `named_count` keys are their channels. So a call that takes
 -- a sample returns the subscribers in it, for the next call. A probe has no optional keys. `action` is one of
 --
@@ -17,13 +19,13 @@
 --   probe     Shows the `member_count` members of the connection `holder` whether they need a check. It looks at as
 --             many entries as their checks would, but tests each connection once, and writes nothing. The reply has
 --             the era, which is empty if `holder` has closed, the members that may be absent, and those to name next
---   expire    Ends the sessions and permits of the named ones that are still absent in `known_era`, and returns their
+--   expire    Ends the sessions of the named ones that are still absent in `known_era`, and returns their
 --             ids. Their entries stay until the caller has done the rest, so another one can repeat it
 --   close     The client has closed the connection `holder`
 --   forget    Deletes the entry of the member
 --
 -- KEYS     presence
--- OPTIONAL head sessions beats limits
+-- OPTIONAL head sessions beats
 -- ARGV     action member_id holder known_era is_embedded:int member_count:int named_count:int
 -- RETURNS  value...
 -- USES     clock allow_when_full
@@ -31,6 +33,8 @@
 local ERA, SUBSCRIBER, CLOSED = '', '=', '-'
 local SAMPLE_SIZE = 8
 local FORGOTTEN_MS = 120000 -- an entry without a session and without a check for so long is deleted
+local SAME_TAKEOVER_MS = 2000 -- the grace period: a member that a takeover has killed is not gone any sooner
+local BACKOFF_MS, BACKOFF_MS_MAX = 15000, 45000
 local NOT_PRESENT = {0, 0, 0, '', {}, {}}
 
 local named_ids = {}
@@ -43,7 +47,7 @@ end
 
 -- Returns the era, the holder and the time in an entry; nil for any other value.
 local function split_entry(entry)
-  return string.match(entry or '', '^(%S+) (%S+) (%d+)')
+  return string.match(entry or '', '^!?(%S+) (%S+) (%d+)')
 end
 
 -- Returns random fields of the hash with their values, and whether there are no others. One of them can be `ERA`.
@@ -60,6 +64,11 @@ end
 -- Returns the era, the holder and the time of a member's entry; nil if it has none.
 local function read_entry(id)
   return split_entry(redis.call('HGET', presence, id))
+end
+
+local function store_entry(era, entry_holder, checked_ms)
+  local prefix = redis.call('HGET', head, 'type') == 'share' and '!' or ''
+  redis.call('HSET', presence, member_id, string.format('%s%s %s %.0f', prefix, era, entry_holder, checked_ms))
 end
 
 -- Deletes the entry of a member, and with the last one the hash.
@@ -122,7 +131,7 @@ local function check()
     return NOT_PRESENT
   end
   local now = clock()
-  redis.call('HSET', presence, member_id, string.format('%s %s %.0f', era, holder, now))
+  store_entry(era, holder, now)
 
   local has_peers = redis.call('HLEN', presence) > 2 or redis.call('HLEN', sessions) > 1
   local absent_ids = {}
@@ -192,23 +201,30 @@ local function probe()
   return {era, suspect_ids, next_ids}
 end
 
--- Deletes the line of a member among the holders of permits: see take_permits.lua.
-local function drop_permits(id)
-  local holders = redis.call('HGET', limits, 'holders')
-  if not holders then return end
-  local kept_lines = {}
-  for line in string.gmatch(holders, '[^\n]+') do
-    if string.match(line, '^%S+') ~= id then kept_lines[#kept_lines + 1] = line end
-  end
-  redis.call('HSET', limits, 'holders', table.concat(kept_lines, '\n'))
+-- Returns whether the partitions of absent members may move now, and stores that they do.
+--
+-- A record that has killed one process kills the next one, too. So each takeover is followed by a delay without
+-- another. It grows if the next takeover comes right after it. Members that die together share a takeover.
+local function begin_takeover(now)
+  local group_type, takeover = unpack(redis.call('HMGET', head, 'type', 'takeover'))
+  if not group_type or group_type == 'share' then return true end -- jobs back off one by one: see acquire.lua
+  local began_ms, delay_ms = string.match(takeover or '0 0', '^(%d+) (%d+)')
+  local age_ms = math.abs(now - began_ms)
+  if age_ms < SAME_TAKEOVER_MS then return true end
+  if age_ms < tonumber(delay_ms) then return false end
+  local is_repeated = age_ms < delay_ms + SAME_TAKEOVER_MS
+  local next_delay_ms = is_repeated and math.min(delay_ms + BACKOFF_MS, BACKOFF_MS_MAX) or BACKOFF_MS
+  redis.call('HSET', head, 'takeover', string.format('%.0f %d', now, next_delay_ms))
+  return true
 end
 
 local function expire_absent()
   if read_era(read_run_id()) ~= known_era then return {} end
   local gone_ids = list_absent()
+  local now = clock()
+  if #gone_ids == 0 or not begin_takeover(now) then return {} end
   for _, id in ipairs(gone_ids) do
-    redis.call('ZADD', beats, 'XX', clock() - 0.5, id) -- with a fraction, expired_members.lua does not renew it
-    drop_permits(id)
+    redis.call('ZADD', beats, 'XX', now - 0.5, id) -- with a fraction, expired_members.lua does not renew it
   end
   return gone_ids
 end
@@ -222,6 +238,6 @@ local era, stored_holder, checked_ms = read_entry(member_id)
 if action == 'forget' then
   delete_entry(member_id)
 elseif stored_holder == holder then -- otherwise the member has a new connection already
-  redis.call('HSET', presence, member_id, table.concat({era, CLOSED, checked_ms}, ' '))
+  store_entry(era, CLOSED, checked_ms)
 end
 return {}

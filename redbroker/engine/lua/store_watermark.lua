@@ -8,7 +8,7 @@
 -- KEYS     state epochs
 -- ARGV     topic_id replicas:int watermark_epoch:int watermark
 -- RETURNS  stored
--- USES     allow_when_full leader_epoch later_watermark
+-- USES     allow_when_full leader_epoch high_watermark
 
 local id, stored_rid, stored_epoch, log_end, since, bumped, confirmed =
   unpack(redis.call('HMGET', state, 'id', 'rid', 'epoch', 'next', 'since', 'bumped', 'confirmed'))

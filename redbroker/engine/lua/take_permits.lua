@@ -19,7 +19,7 @@
 -- All is in the hash `limits`, so one call decides for all limits of the queue:
 --
 --   declared               "<name> <starts> <span> <running> …": the limits of the last call. 0 means no limit
---   declared_ms            the time of that call
+--   declared_ms            the time of that call, also for lib/silence.lua
 --   holders                a line for each process that runs jobs: "<member> <call> <end> <grants> <name> <count> …".
 --                          Its lease has an `end`. `grants` is the reply to its last `call`
 --   starts <span> <name>   "<time> <count> …": the attempts that have started within the span, the oldest first. A
@@ -33,10 +33,11 @@
 -- REST     name starts_max span_ms running_max held
 -- RETURNS  grants room...
 -- ERRORS   POLICY_VIOLATION
--- USES     reject clock expire allow_when_full
+-- USES     reject clock expire allow_when_full silence
 
 local HOLDERS_MAX = 2000
 local FIELDS_MAX = 1000
+local HELD_KEEP_MS = 7 * 86400000 -- with holders, the hash must outlast an outage
 local UNLIMITED = 1000000000
 local STARTS_MAX = 100 -- a log of starts has about so many entries at most
 
@@ -48,13 +49,18 @@ local function read_holders()
   local lines = {}
   local running = {}
   local own_holder = nil
-  for line in string.gmatch(redis.call('HGET', limits, 'holders') or '', '[^\n]+') do
+  local stored_lines, called_ms = unpack(redis.call('HMGET', limits, 'holders', 'declared_ms'))
+  local was_silent = called_ms and is_silence(tonumber(called_ms), now, lease_ms)
+  for line in string.gmatch(stored_lines or '', '[^\n]+') do
     local holder, last_call, end_ms, grants, counts = string.match(line, '^(%S+) (%d+) (%d+) (%S+)(.*)$')
+    if was_silent then
+      end_ms = end_after_silence(tonumber(end_ms), tonumber(called_ms), now, lease_ms)
+    end
     local is_live = tonumber(end_ms) > now
     if is_live and holder == member then
       own_holder = {call = tonumber(last_call), grants = grants}
     elseif is_live then
-      lines[#lines + 1] = line
+      lines[#lines + 1] = string.format('%s %s %.0f ', holder, last_call, end_ms) .. grants .. counts
       for name, count in string.gmatch(counts, '(%S+) (%d+)') do
         running[name] = (running[name] or 0) + tonumber(count)
       end
@@ -253,5 +259,6 @@ end
 needed_ms = math.max(tonumber(needed_ms or 0), now + longest_ms)
 redis.call('HSET', limits, 'holders', table.concat(holders, '\n'), 'declared', declared,
   'declared_ms', string.format('%.0f', now), 'needed_ms', string.format('%.0f', needed_ms))
+if #holders > 0 then keep_ms = HELD_KEEP_MS end
 expire(limits, needed_ms - now + keep_ms, has_no_expiry)
 return reply

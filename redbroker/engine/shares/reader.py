@@ -305,10 +305,17 @@ class ShareReader:
         """
         sources = [self._get_source(topic, partition) for topic, partition in partitions]
         states = await asyncio.gather(*(source.share.describe() for source in sources), return_exceptions=True)
+        unfinished = []
         for source, state in zip(sources, states, strict=True):
             if isinstance(state, ShareState) and state.next_offset >= 0:
                 source.next_offset = state.next_offset
                 source.new_span = EMPTY_SPAN
+                if state.in_flight:
+                    unfinished.append(source)
+        limits = self._rules().limits
+        if limits.firm_from:  # locks run out only while some member asks
+            calls = [source.share.acquire(self._member, limits, end=0, max_records=0) for source in unfinished]
+            await asyncio.gather(*calls, return_exceptions=True)
         with_position = [source for source in sources if source.next_offset >= 0]
         # One byte is enough to get the first batch.
         await self._read_new(with_position, results={}, max_bytes=1, committed=self._rules().committed)
@@ -600,14 +607,15 @@ class ShareReader:
         else:
             source.append_due_s = float("inf")
 
+        probe_s = min(PROBE_S, self._rules().limits.call_interval_s)
         position_moved = not acquired.ranges and acquired.next_offset != source.next_offset  # records may follow it
         has_more_new = reached_end and acquired.next_offset < source.end
         if position_moved or has_more_new or self.new_first or count_records(acquired.ranges) >= max_records:
             source.due_s = sent_s
         elif acquired.wait_ms < 0:  # no record will be due again
-            source.due_s = sent_s + PROBE_S
+            source.due_s = sent_s + probe_s
         else:
-            source.due_s = sent_s + min(PROBE_S, acquired.wait_ms / 1000)
+            source.due_s = sent_s + min(probe_s, acquired.wait_ms / 1000)
 
     async def _deliver(
         self,

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
@@ -64,6 +65,9 @@ class ShareLimits(NamedTuple):
 
     The last attempt of a record is delivered alone, so that another record cannot make it fail. If members give up on
     some records before `attempts_max`, `alone_from` is the first attempt that can be the last one.
+
+    From attempt `firm_from` on, a lock is firm: it does not end when its member's connection closes. With 0, no lock is
+    firm, and locks also run out while Redis is away.
     """
 
     lock_ms: int = 30_000
@@ -72,6 +76,12 @@ class ShareLimits(NamedTuple):
     dead_letters: bool = False
     one_by_one: bool = False
     alone_from: int | None = None
+    firm_from: int = 0
+
+    @property
+    def call_interval_s(self) -> float:
+        """The longest time between two calls of `acquire` that does not look like an outage: see silence.lua."""
+        return self.lock_ms / 4000 if self.firm_from else math.inf
 
     @classmethod
     def of(cls, settings: Settings) -> ShareLimits:
@@ -122,10 +132,10 @@ class Acknowledgement(NamedTuple):
     """What a member says about the records from `first_offset` to `last_offset`.
 
     "accept" and "reject" finish them. "release" lets them be acquired again after `delay_ms`. So does "return", but the
-    attempt does not count. "renew" begins their lock again. acknowledge.lua has the details.
+    attempt does not count. "renew" begins their lock again, and after "soften" it is not firm. See acknowledge.lua.
     """
 
-    type: Literal["accept", "release", "return", "reject", "renew"]
+    type: Literal["accept", "release", "return", "reject", "renew", "soften"]
     first_offset: int
     last_offset: int
     delay_ms: int = 0
@@ -257,6 +267,7 @@ class SharePartition:
                 int(limits.dead_letters),
                 int(limits.one_by_one),
                 limits.alone_from or limits.attempts_max,
+                limits.firm_from,
             ),
             once=once,
         )
@@ -337,7 +348,7 @@ class SharePartition:
         return released
 
     async def expire_locks(self, member: str) -> None:
-        """Let all locks of a member end now, because its process is gone."""
+        """Let the locks of a member end now, except the firm ones, because its process seems to be gone."""
         keys = self.keys.held, self.keys.due, self.keys.free
         next_offset = 0
         while next_offset >= 0:  # the script returns -1 after the last range

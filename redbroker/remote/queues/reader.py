@@ -179,6 +179,7 @@ class WorkerReader:
             attempts_max=limits.attempts_max,
             in_flight_max=min(limits.in_flight_max, IN_FLIGHT_MAX),
             alone_from=limits.alone_from,
+            firm_from=limits.firm_from,
             new_first=self.new_first,
             partitions=requested,
             **fields,

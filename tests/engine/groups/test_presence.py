@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from functools import partial
 
 import pytest
 
+from redbroker.client.clock import ManualClock
 from redbroker.engine import Engine
 from redbroker.engine.keys import GroupKeys
 from redbroker.machines.presence import Sighting
@@ -42,7 +44,7 @@ async def list_members(engine: Engine) -> list[str]:
     return sorted(group.members)
 
 
-async def test_a_member_that_is_gone_loses_its_session_and_its_permits(engine: Engine) -> None:
+async def test_a_member_that_is_gone_loses_its_session_and_keeps_its_permits(engine: Engine) -> None:
     limits = [("", 0, 0, 1, 0)]  # one job may run
     await engine.limits.take_permits("q", "b", 1, 60_000, limits, [0])
     await close(engine, "b")
@@ -51,7 +53,7 @@ async def test_a_member_that_is_gone_loses_its_session_and_its_permits(engine: E
     await engine.presence.remove_gone("q", sighting.era, ["a", "b"])
     assert await list_members(engine) == ["a"]
     grants, _ = await engine.limits.take_permits("q", "a", 1, 60_000, limits, [0])
-    assert grants == [True]
+    assert grants == [False]
     assert not (await check(engine, "a")).has_peers
 
 
@@ -93,3 +95,21 @@ async def test_nothing_stays_of_members_that_have_ended(engine: Engine, valkey: 
     for member_id in "ab":
         await engine.presence.forget("q", member_id)
     assert not valkey.command("EXISTS", KEY)
+
+
+@pytest.mark.parametrize(
+    ("age_s", "delay_s", "next_delay_s"),
+    [(1, 15, 15), (5, 15, None), (15, 15, 30), (20, 30, None), (30, 30, 45), (45, 45, 45), (60, 45, 15)],
+)
+async def test_repeated_takeovers_of_partitions_back_off(age_s: int, delay_s: int, next_delay_s: int | None) -> None:
+    clock = ManualClock()
+    async with Engine.in_memory(Settings(), clock.now_ms) as engine:
+        keys = GroupKeys("rb", "q")
+        call = partial(engine.storage.call, keys.head)
+        takeover = f"{clock.now_ms() - age_s * 1000} {delay_s * 1000}"
+        await call("HSET", keys.head, "type", "consumer", "takeover", takeover)
+        await call("HSET", keys.presence, "", ":1", "b", ":1 - 1")
+        gone_ids = await engine.presence._run("expire", "q", era=":1", other_ids=["b"])
+        assert gone_ids == ([b"b"] if next_delay_s else [])
+        _, stored_delay_ms = (await call("HGET", keys.head, "takeover")).split()
+        assert int(stored_delay_ms) == (next_delay_s or delay_s) * 1000

@@ -123,3 +123,17 @@ async def test_a_rate_with_another_span_counts_the_earlier_starts(engine: Engine
     assert await new.take([0, 0]) == [True, False]
     [(_, wait_ms), _] = new.rooms
     assert span_ms - 60_000 < wait_ms <= span_ms
+
+
+@pytest.mark.virtual_time
+async def test_permits_run_out_only_while_processes_call(valkey: Server) -> None:
+    async with Engine.open(Settings(storage_url=valkey.url)) as engine:
+        ann, ben = (Process(engine, name, Limit(running_max=1)) for name in ("ann", "ben"))
+        ann.lease_ms = 60_000
+        ben.lease_ms = 60_000
+        assert await ann.take([0]) == [True]
+        await asyncio.sleep(900)  # longer than limits without permits stay stored
+        for _ in range(6):
+            assert await ben.take([0]) == [False]
+            await asyncio.sleep(10)
+        assert await ben.take([0]) == [True]

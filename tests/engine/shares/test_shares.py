@@ -431,3 +431,33 @@ async def test_an_acknowledgement_fails_if_the_replica_does_not_confirm_it() -> 
             engine.shares.timeout_ms = 50
             with paused(replica):
                 assert await error_of(acknowledge(share, ("accept", 1, 1))) is ErrorCode.REQUEST_TIMED_OUT
+
+
+@on_valkey
+async def test_a_firm_lock_stays_firm_until_it_is_softened(engine: Engine, share: SharePartition) -> None:
+    limits = LIMITS._replace(lock_ms=60_000)
+    await lock(share, 8, lock_ms=60_000, firm_from=1)
+    await lock(share, 8, lock_ms=60_000, firm_from=2)
+    changes = [Acknowledgement("accept", 1, 1), Acknowledgement("renew", 2, 2), Acknowledgement("soften", 4, 4)]
+    await share.acknowledge("ann", limits, changes)
+    await park_jobs(engine.storage, share, "ann", "f", [6], 60_000)
+    await share.expire_locks("ann")
+    assert await lock(share, 16, "ben", lock_ms=60_000, firm_from=5) == [(4, 4, 2), (8, 15, 2)]
+    await share.expire_locks("ben")  # the second crash in a row
+    assert await lock(share, 16, "cem", firm_from=5) == []
+
+
+@pytest.mark.parametrize(
+    ("lock_s", "silence_s", "firm_from", "left_s"),
+    [(60, 0, 1, 60), (60, 20, 1, 40), (60, 59, 1, 54), (60, 9_000, 1, 54), (3_600, 9_000, 1, 60), (60, 9_000, 0, 0)],
+)
+async def test_a_lock_runs_out_only_while_members_call(
+    share: SharePartition, clock: ManualClock, lock_s: int, silence_s: int, firm_from: int, left_s: int
+) -> None:
+    limits = {"lock_ms": lock_s * 1000, "firm_from": firm_from}
+    await lock(share, RECORD_COUNT, **limits)
+    clock.advance(silence_s)
+    for _ in range(left_s):
+        assert not await lock(share, 1, "ben", **limits)
+        clock.advance(1)
+    assert await lock(share, 1, "ben", **limits) == [(0, 0, 2)]

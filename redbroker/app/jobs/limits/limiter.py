@@ -17,9 +17,9 @@ import asyncio
 import logging
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from itertools import chain
+from itertools import chain, count
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.calls.permit import Permit, compute_fresh_s
@@ -39,12 +39,13 @@ if TYPE_CHECKING:
     from collections import deque
 
     from redbroker.app.jobs.limits.job_keys import KeyTemplate
+    from redbroker.app.jobs.limits.last_permits import RenewPermits
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.membership import ShareMembership
     from redbroker.app.jobs.options import QueueOptions
     from redbroker.client.clock import Clock
     from redbroker.client.types import ConsumerRecord
-    from redbroker.jobs.store import QueueStore
+    from redbroker.jobs.store import HeldLimit, QueueStore
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.runner"))
 
@@ -339,7 +340,7 @@ class Limiter:
     ) -> tuple[list[bool], list[tuple[int, int]]]:
         """Ask for permits, and return what `Calls.take_permits` does. Note the room of the keys, if there are any."""
         self._call_count += 1
-        limits = [(name, *limit.totals, self._held_counts[name]) for name, limit in self._limits.items()]
+        limits = self._list_held_limits()
         wanted = [self._indexes[request.name] for request in requests]
         arguments = self._member_id, self._call_count, self._queue.lock_ms, limits, wanted
         if self._keys is None:
@@ -351,6 +352,25 @@ class Limiter:
         grants, rooms, key_rooms = await call_with_retries(call)
         self._keys.rooms = dict(zip(key_indexes, key_rooms, strict=True))
         return grants, rooms
+
+    def _list_held_limits(self) -> list[HeldLimit]:
+        return [(name, *limit.totals, self._held_counts[name]) for name, limit in self._limits.items()]
+
+    def build_last_renewal(self) -> RenewPermits | None:
+        """Return a call that renews the current permits from any thread, once `run` has ended; None without permits."""
+        if not self._held_counts[WHOLE_QUEUE]:
+            return None
+        limits = self._list_held_limits()
+        held_keys = [] if self._keys is None else self._keys.list_held(())
+        sequences = count(self._call_count + 1)
+
+        def renew(store: QueueStore, lease_ms: int) -> Awaitable[object]:
+            arguments = self._member_id, next(sequences), lease_ms, limits
+            if held_keys:
+                return store.take_key_permits(*arguments, wanted=[], held_keys=held_keys, wanted_keys=[])
+            return store.take_permits(*arguments, wanted=[])
+
+        return renew
 
     async def _put_back(self, refused: Sequence[Request]) -> None:
         """Park or return the jobs that have got no permit, and those that wait here for the same limits."""
@@ -427,8 +447,8 @@ class Limiter:
             awaited_names.add(WHOLE_QUEUE)
         needs_poll = any(self._rooms[name].rate_due_ms is None for name in awaited_names)
         sleep_s = POLL_S if needs_poll else PROBE_S
-        if self._held_counts[WHOLE_QUEUE]:
-            sleep_s = min(sleep_s, self._queue.lock_ms / 1000 / RENEWALS_PER_LOCK)
+        # Also without permits: those of a dead process run out only while another one calls.
+        sleep_s = min(sleep_s, self._queue.lock_ms / 1000 / RENEWALS_PER_LOCK)
         if (room_ms := self.next_room_ms) is not None:
             sleep_s = min(sleep_s, max(1, room_ms - self._clock.now_ms()) / 1000)
         if self._keys is not None:

@@ -14,3 +14,12 @@ local function high_watermark(log_end, epoch, confirmed, replicas, known_epoch, 
   if known_epoch == tonumber(epoch) then offset = math.max(offset, known) end
   return math.min(log_end, offset)
 end
+
+-- Returns the greater of two high watermarks ("<offset> <written>").
+--
+-- Workers can know different high watermarks. An older one must not replace a newer one.
+local function later_watermark(stored, known)
+  if not stored then return known end
+  local advance = string.match(known, '^%d+') - string.match(stored, '^%d+')
+  return advance > 0 and known or stored
+end

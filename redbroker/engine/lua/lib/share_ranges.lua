@@ -11,6 +11,8 @@
 --   -               they were released, and can be acquired again from `due` on
 --   !<reason>       they must be copied to the dead-letter topic; until `due`, a process does that
 --
+-- A lock is *firm* if `due` has a leading zero, which earlier versions ignore. expire_locks.lua does not end it.
+--
 -- `held` has the ranges by first offset, and `due` has them by this time. So no timer has to watch the locks:
 -- acquire.lua finds the records whose lock has ended.
 --
@@ -40,10 +42,11 @@ local function has_cancelled(more)
   return string.find(more or '', CANCELLED, 1, true)
 end
 
--- Parses a stored range. Returns its first offset, last offset, attempts, due time and owner.
+-- Parses a stored range. Returns its first offset, last offset, attempts, due time, owner, and true if it is firm.
 local function read_range(text)
   local first, last, attempts, due, owner = string.match(text, '^(%d+) (%d+) (%d+) (%d+) (.*)$')
-  return first + 0, last + 0, attempts + 0, due + 0, owner
+  local is_firm = string.find(due, '^0%d') and true
+  return first + 0, last + 0, attempts + 0, due + 0, owner, is_firm
 end
 
 -- Returns the first offset in flight, or nil. Ranges that were deleted stay until their lock has ended.
@@ -64,13 +67,15 @@ local function is_finished(shares, group, held, log_start, offset)
 end
 
 -- Appends a range to the list `ranges`. If it continues the last one with the same values, extends that one instead.
-local function add_range(ranges, first, last, attempts, due, owner)
+-- `is_firm` is true or nil.
+local function add_range(ranges, first, last, attempts, due, owner, is_firm)
   local before = ranges[#ranges] or {}
-  local _, end_before, attempts_before, due_before, owner_before = unpack(before)
-  if end_before == first - 1 and attempts_before == attempts and due_before == due and owner_before == owner then
+  local _, end_before, attempts_before, due_before, owner_before, was_firm = unpack(before)
+  local has_same_lock = due_before == due and owner_before == owner and was_firm == is_firm
+  if end_before == first - 1 and attempts_before == attempts and has_same_lock then
     before[2] = last
   else
-    ranges[#ranges + 1] = {first, last, attempts, due, owner}
+    ranges[#ranges + 1] = {first, last, attempts, due, owner, is_firm}
   end
 end
 
@@ -84,11 +89,12 @@ local function store_ranges(held, due, removed, added)
   for i = 1, #added, RANGES_MAX do
     local by_offset, by_time = {}, {}
     for at = i, math.min(#added, i + RANGES_MAX - 1) do
-      local first, last, attempts, time, owner = unpack(added[at])
+      local first, last, attempts, time, owner, is_firm = unpack(added[at])
       -- All first offsets have the same length, so that ranges that are due at the same time are in order.
       local first_text = string.format('%016d', first)
       local time_text = string.format(time < 2 ^ 53 and '%d' or '%.0f', time) -- a delay can have any length
-      local text = first_text .. string.format(' %d %d ', last, attempts) .. time_text .. ' ' .. owner
+      local lock_text = (is_firm and '0' or '') .. time_text .. ' ' .. owner
+      local text = first_text .. string.format(' %d %d ', last, attempts) .. lock_text
       by_offset[#by_offset + 1], by_offset[#by_offset + 2] = first_text, text
       by_time[#by_time + 1], by_time[#by_time + 2] = time_text, text
     end
