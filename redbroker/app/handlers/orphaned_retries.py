@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 
+from redbroker.app.handlers.renamed_group import list_linked_names
 from redbroker.base.command_lines import format_command
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.retry_topics import list_retry_stems, may_be_stem
@@ -46,6 +47,10 @@ async def warn_of_orphaned_retries(engine: ClientEngine, subscriptions: Collecti
             suspect_sources.add(source)
     if not suspect_sources:
         return
+    renames = await engine.load_renames()
+    for source, group in subscriptions:
+        for name in list_linked_names(renames, source, group):  # the group takes over their retries
+            subscribed_stems.update(list_retry_stems(source, name))
     empty_groups = await engine.groups.list(states=["Empty"])
     # A group of this service is empty until its members have joined. But it may no longer read one of its topics.
     group_names = [empty_group.name for empty_group in empty_groups]

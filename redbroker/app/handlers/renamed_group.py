@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import logging
-from typing import TYPE_CHECKING
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.command_lines import format_command
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -16,8 +17,17 @@ if TYPE_CHECKING:
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.handlers.runner"))
 
 
-async def load_earlier_names(engine: ClientEngine, topic: str, group: str, formerly: str | None) -> list[str]:
-    """Return the names under which a group has read a topic before. Log a warning if `group` is such a name itself.
+class OtherNames(NamedTuple):
+    """The other names of a group in one topic."""
+
+    earlier: list[str]
+    """Those under which it has read the topic before."""
+    linked: list[str]
+    """Those whose work it takes over although its code does not name them, as after a rollback."""
+
+
+async def load_other_names(engine: ClientEngine, topic: str, group: str, formerly: str | None) -> OtherNames:
+    """Return the other names of a group in a topic. Log a warning if `redbroker group rename` has renamed it.
 
     Call this before the group is joined, because a member ends the rename of its group. Raises retriable
     errors. After another one, only `formerly` is known.
@@ -34,35 +44,52 @@ async def load_earlier_names(engine: ClientEngine, topic: str, group: str, forme
             group,
             error,
         )
-        return declared_names
-    own_rename = next((rename for rename in renames if (rename["old"], rename["topic"]) == (group, topic)), None)
-    if own_rename is not None and own_rename["new"] not in (group, formerly):
-        _warn_of_old_name(own_rename)
+        return OtherNames(earlier=declared_names, linked=[])
+    for rename in renames:
+        is_own = (rename["old"], rename["topic"]) == (group, topic)
+        if is_own and not rename.get("in_code") and rename["new"] not in (group, formerly):
+            _warn_of_old_name(rename)
     names = [rename["old"] for rename in renames if (rename["new"], rename["topic"]) == (group, topic)]
-    return [name for name in dict.fromkeys([*declared_names, *names]) if name != group]
+    return OtherNames(
+        earlier=[name for name in dict.fromkeys([*declared_names, *names]) if name != group],
+        linked=[name for name in list_linked_names(renames, topic, group) if name != formerly],
+    )
+
+
+def list_linked_names(renames: Iterable[Rename], topic: str, group: str) -> list[str]:
+    """Return the names that `formerly=` has linked to a group in a topic. A hidden name is empty.
+
+    A rollback first reverses the link, and then moves the retries. It may be interrupted, so both directions count.
+    """
+    names = set()
+    for rename in renames:
+        if rename.get("in_code") and rename["topic"] == topic and group in (rename["old"], rename["new"]):
+            names |= {rename["old"], rename["new"]}
+    return sorted(names - {group})
+
+
+def warn_of_kept_retries(topic: str, group: str, new_name: str, reason: str) -> None:
+    """Log that a group with an old name cannot take back the work of its new name."""
+    log.warning(
+        "Group %r was renamed to %s, and reads %s again. That group keeps its waiting retries, because %s. If this is"
+        " a rollback, stop that group, and move them: `%s`.",
+        group,
+        repr(new_name) if new_name else "another group",
+        topic,
+        reason,
+        format_command("group rename", new_name or "NEW_NAME", group, options=["--retries-only"]),
+    )
 
 
 def _warn_of_old_name(rename: Rename) -> None:
     group = rename["old"]
-    topic = rename["topic"]
     new_name = rename["new"]
-    if rename.get("in_code"):
-        log.warning(
-            "Group %r was renamed to %s with formerly=. It gets no records of %s while that group reserves the name,"
-            " and then continues where that has stopped. If this is a rollback, add formerly=%r to get the waiting"
-            " retries back, too.",
-            group,
-            repr(new_name) if new_name else "another group",
-            topic,
-            new_name or "ITS_NAME",
-        )
-    else:
-        log.warning(
-            "Group %r was renamed to %s, which continues its work in %s. This service ends the rename, and both groups"
-            " handle each record. Fix: stop it, and start it with the new name. To roll back instead, stop the"
-            " other service, and move its waiting retries back: `%s`.",
-            group,
-            repr(new_name) if new_name else "another group",
-            topic,
-            format_command("group rename", new_name or "NEW_NAME", group, options=["--retries-only"]),
-        )
+    log.warning(
+        "Group %r was renamed to %s, which continues its work in %s. This service ends the rename, and both groups"
+        " handle each record. Fix: stop it, and start it with the new name. To roll back instead, stop the"
+        " other service, and move its waiting retries back: `%s`.",
+        group,
+        repr(new_name) if new_name else "another group",
+        rename["topic"],
+        format_command("group rename", new_name or "NEW_NAME", group, options=["--retries-only"]),
+    )

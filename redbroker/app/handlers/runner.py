@@ -676,6 +676,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self.commits.forget(partitions)
         self.commits.has_logged_recovery = False
         self._idle_partitions.update(partitions)
+        self._group_start.note_assigned(partitions)
         self._deleted_topics.add({partition.topic for partition in partitions})
         if self.consumer.config.auto_offset_reset != "earliest":
             for partition in self._restart_positions.keys() & partitions:

@@ -45,6 +45,8 @@ RELEASE_S = 5.0
 """The longest that the end of the reservation delays a stop. After that, the reservation expires by itself."""
 LONG_WAIT_S = 900.0
 """No deploy takes so long, so a longer wait is logged as a warning."""
+LEAVE_S = 90.0
+"""After so long, the killed members of a group have expired."""
 REPEATED = frozenset({ErrorCode.NON_EMPTY_GROUP, ErrorCode.STALE_MEMBER_EPOCH, ErrorCode.UNKNOWN_MEMBER_ID})
 """Errors that other members of the old group cause, and that pass."""
 
@@ -80,6 +82,29 @@ class FormerName:
             self.waits_for = None
             self.error = None
             yield
+        finally:
+            await self._release()
+
+    async def take_over_once(self) -> bool:
+        """Take over the work of the old name, without keeping it reserved. Return False if it goes on reading.
+
+        Raises a KafkaError if that work is another service's, or if a permission is missing.
+        """
+        waited_s = 0.0
+        try:
+            while waited_s < LEAVE_S:
+                attempt = asyncio.create_task(self._try_to_take_over())
+                try:
+                    if await await_shielded(attempt) is None:
+                        return True
+                except asyncio.CancelledError:
+                    await asyncio.wait([attempt], timeout=RELEASE_S)  # both names would have a half-moved retry
+                    await cancel_and_wait(attempt)
+                    raise
+                await asyncio.sleep(POLL_S)
+                if self.error is None and not self.is_reserved:
+                    waited_s += POLL_S
+            return False
         finally:
             await self._release()
 

@@ -142,17 +142,19 @@ async def test_each_record_is_handled_once_in_any_order_of_starts_and_stops(valk
             elif running:
                 await running.pop(random.randrange(len(running))).aclose()
             await asyncio.sleep(random.choice([0, 0.3, 2, 7]))
-        await start(service.build("new", "old"))
+        last_name, other_name = ("old", "new") if seed % 2 else ("new", "old")
+        await start(service.build("old") if last_name == "old" else service.build("new", "old"))
         while len(running) > 1:
             await running.pop(0).aclose()
         await asyncio.sleep(5)
         last_number = await service.send(sender)
         sending.cancel()
         await asyncio.sleep((ATTEMPTS + 1) * BACKOFF_S)
-        assert await load_new_names(valkey.url) == {"old": "new"}
+        if other_name in service.groups.values():
+            assert await load_new_names(valkey.url) == {other_name: last_name}
         await running.pop().aclose()
     service.check()
-    assert service.groups[last_number] == "new"
+    assert service.groups[last_number] == last_name
 
 
 async def test_a_rolling_deploy_is_ready_while_it_waits(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
@@ -229,15 +231,66 @@ async def test_further_renames_and_rollbacks_keep_the_retries(valkey: Server, na
 
 
 @pytest.mark.virtual_time
-async def test_the_old_code_continues_after_a_rollback(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize("is_rolling", [False, True])
+@pytest.mark.parametrize("topics", [("fees",), ("fees", "refunds")])
+async def test_the_old_code_gets_the_retries_after_a_rollback(
+    valkey: Server, caplog: pytest.LogCaptureFixture, is_rolling: bool, topics: tuple[str, ...]
+) -> None:
+    service = Service(valkey.url, topics)
+    await service.run_once("old")
+    async with contextlib.AsyncExitStack() as old_processes:
+        async with service.build("new", "old") as new:
+            if is_rolling:
+                await until(lambda: new.health()["subscriptions"][0]["partitions"])
+                await old_processes.enter_async_context(service.build("old"))
+                await asyncio.sleep(200)
+                [warning] = list_warnings(caplog)
+                assert "waiting for partitions" in warning
+                caplog.clear()
+            number = await service.send(new, failure_count=2)
+            await until(lambda: service.attempts[number] == [1, 2], timeout_s=60)
+            assert service.groups[number] == "new", "while the new name runs, it keeps its retries"
+        await old_processes.enter_async_context(service.build("old"))
+        await asyncio.sleep(3 * BACKOFF_S)
+    service.check()
+    assert not list_warnings(caplog)
+    assert await load_new_names(valkey.url) == {"new": "old"}
+    await service.run_once("new", "old")
+    service.check()
+
+
+@pytest.mark.virtual_time
+async def test_the_next_start_completes_a_rollback(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
     service = Service(valkey.url)
     await service.run_once("old")
-    await service.run_once("new", "old")
-    await service.run_once("old")
+    await service.run_once("new", "old", failure_count=1)
+    with monkeypatch.context() as patch:
+        patch.setattr(retry_mover.RetryMover, "run", lambda _: asyncio.Event().wait())
+        await service.run_once("old")
+    async with service.build("old"):
+        await asyncio.sleep(3 * BACKOFF_S)
     service.check()
-    [warning] = list_warnings(caplog)
-    assert "add formerly='new'" in warning
-    assert await load_new_names(valkey.url) == {}
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("user", ["another service", "a process beside the new name"])
+async def test_another_use_of_the_old_name_takes_no_retries(
+    valkey: Server, caplog: pytest.LogCaptureFixture, user: str
+) -> None:
+    service = Service(valkey.url, service_name="mails")
+    service.options["retry"] = Retry(backoff="fixed", backoff_s=200)
+    other = Service(valkey.url, service_name="books" if user == "another service" else "mails")
+    await service.run_once("old")
+    await service.run_once("new", "old", failure_count=1)
+    async with contextlib.nullcontext() if user == "another service" else service.build("new"):
+        await asyncio.sleep(2)
+        async with other.build("old"):
+            await asyncio.sleep(150)
+    async with service.build("new"):
+        await asyncio.sleep(60)
+    service.check()
+    assert not other.attempts
+    assert "group rename new old --retries-only" in caplog.text
 
 
 @pytest.mark.virtual_time
@@ -458,6 +511,18 @@ def test_retries_and_dead_letters_follow_through_workers(teams: Teams) -> None:
     assert dead_letter["group"] == alice.json("dlq show a.fees.dead")["group"] == "a.new"
     alice.out("dlq resend a.fees.dead --all --only-failed-group --yes")
     asyncio.run(run_until(service.build("a.new"), lambda: service.groups[0] == "a.new"))
+
+
+def test_a_rollback_gets_retries_and_dead_letters_through_workers(teams: Teams) -> None:
+    service = build_service_of_alice(teams, "a.tolls")
+    asyncio.run(service.run_once("a.first"))
+    service.options["retry"] = Retry(attempts=1)
+    asyncio.run(service.run_once("a.second", "a.first", failure_count=1))
+    service.options["retry"] = Retry(attempts=2, backoff="fixed", backoff_s=4)
+    asyncio.run(service.run_once("a.second", "a.first", failure_count=1))
+    asyncio.run(run_until(service.build("a.first"), lambda: service.groups[2] == "a.first"))
+    teams.user("alice").out("dlq retry a.tolls.dead --all --yes")
+    asyncio.run(run_until(service.build("a.first"), lambda: service.groups[1] == "a.first"))
 
 
 def test_a_missing_permission_is_named_only_while_it_is_needed(teams: Teams) -> None:
