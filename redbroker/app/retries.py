@@ -19,7 +19,7 @@ the state of its attempts:
     redbroker-at-fault          present if the error is in `outage_on`, but other calls succeeded; in retries only
     redbroker-rerun             random id, if a user has sent the record to this group again; in retry topics only
 
-With `keep_order`, a failed record gets the same headers, but waits in memory: see `handlers/ordered_executor.py`.
+With `keep_order`, a failed record gets the same headers, but waits in memory: see `handlers/waiting_keys.py`.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ TRACEBACK_BYTES_MAX = 3_000
 FAILURE_BYTES_MAX = 8_192
 """Most bytes that the headers of a failure add to a record. Retry and dead-letter topics accept that much more."""
 USUAL_ATTEMPTS_MAX = 20
-"""The most attempts of a handler, and those that all versions allow a job."""
+"""The most attempts of a handler with retry topics, and those that all versions allow a job."""
 UNLIMITED_ATTEMPTS = 1_000_000_000
 """Stands for `attempts=None`. At one attempt per second, it lasts for 31 years, and it fits into Kafka's integers."""
 DEFAULT_BACKOFF_MAX_S = 300.0
@@ -76,8 +76,8 @@ ADDED_FIELDS = {"outage_on": (), "keep_order": False}
 class Retry:
     """How often and when a failed record or job is handled again. Pass it as `retry=` to `subscribe` or `app.queue`.
 
-    attempts       how often it is handled at most, including the first time. A handler can have up to 20. A job can
-                   have any number, or None for no limit, which is stored as a billion
+    attempts       how often it is handled at most, including the first time. None means no limit, and is stored as a
+                   billion. A handler can have more than 20 only with `keep_order`
     backoff        `exp`: each delay is `factor` times the one before. `fixed`: each delay is `backoff_s`
     backoff_s      the delay after the first attempt: seconds, a timedelta, or a string such as "500ms"
     backoff_max_s  the longest delay. Default: five minutes, or `backoff_s` if that is longer
@@ -86,7 +86,7 @@ class Retry:
     keep_order     later records with the same key wait until the failed one is done or a dead letter. It waits in
                    memory, not in a retry topic. Handlers with `batch` and queues reject this
     outage_on      the exceptions that mean that something the function needs is away, also as the cause of another
-                   one. The record or job waits for its return, and uses no attempt, unless most other calls
+                   one. The record or job waits, holds up only its key, and uses no attempt, unless most other calls
                    succeed meanwhile. The database of an inbox or outbox needs no entry, except for a job that
                    `attempts` and `on` would not retry
 

@@ -46,7 +46,8 @@ async def test_the_lag_of_a_handler_is_that_of_its_group(
 ) -> None:
     if storage == "kafka":
         redirect(monkeypatch, valkey, kafka=None)
-    monkeypatch.setattr("redbroker.app.handlers.ordered_executor.AHEAD_RECORDS_MAX", 60)
+    monkeypatch.setattr("redbroker.app.handlers.read_limits.WAITING_RECORDS_MAX", 60)
+    monkeypatch.setattr("redbroker.app.handlers.read_limits.AHEAD_RECORDS_MAX", 60)
     app = RedBroker(valkey.url)
     orders = app.topic("orders", key=str, value=str, partitions=1)
     orders.subscribe(group="billing", drain_s=0, **OPTIONS[kind])(hang if "slow" in kind else fail)

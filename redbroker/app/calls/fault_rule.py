@@ -96,6 +96,14 @@ class FaultRule:
             self._unanswered.setdefault(key, suspect.since)
         return suspect.is_at_fault
 
+    def is_answered(self, key: Hashable) -> bool:
+        """Return whether `succeed` has returned this suspect since its last failure."""
+        return key not in self._unanswered
+
+    def is_cleared(self, key: Hashable) -> bool:
+        """Return whether an outage has explained the failures of this suspect."""
+        return self.suspects[key].since < self._recovered
+
     def list_accused(self) -> list[Hashable]:
         """Return the keys whose next failure would count."""
         return [] if self._has_new_suspect else list(self._accused)

@@ -151,6 +151,20 @@ class OutageWatch:
         self.forget(key)
         return Verdict.COUNTS
 
+    async def may_be_outage(self, error: BaseException, retry: Retry, *, uses_database: bool) -> bool:
+        """Return whether `judge` could let work wait for this error. It is for a call with the work of several keys."""
+        if retry._lists_as_outage(error):
+            return True
+        return await self._probes.examine(error, uses_database=uses_database) is not Finding.UNRELATED
+
+    def is_answered(self, key: Hashable) -> bool:
+        """Return whether `on_due` has named a suspect since its last failure."""
+        return self._rules[self.failed_keys[key]].is_answered(key)
+
+    def is_cleared(self, key: Hashable) -> bool:
+        """Return whether a suspect is due because an outage has ended."""
+        return self._rules[self.failed_keys[key]].is_cleared(key)
+
     def is_at_fault(self, key: Hashable) -> bool:
         """Return whether the last failure of a key has counted, although its error is one of an outage."""
         function = self.failed_keys.get(key, PROBED)

@@ -1,8 +1,9 @@
 """Runs the handlers of subscriptions.
 
-consumer ──► runner.py ──► keyed_executor.py ──► processor.py ──► calls/chain.py ──► the user's function
-                 │                                    └── it fails ──► retries.py
-                 └── every 0.2 s ──► commits.py ──► consumer
+consumer ──► runner.py ──► executor.py ──► processor.py ──► calls/chain.py ──► the user's function
+                 │              ▲               ├── it fails ──► retries.py
+                 │              └───────────────┴── its key waits: waiting_keys.py
+                 └── every 0.2 s ──► commits.py, done_notes.py ──► consumer
 
-`key_guard.py` keeps a retry apart from the records of its key. `ordered_executor.py` retries without retry topics.
+`key_guard.py` keeps a retry apart from the records of its key.
 """

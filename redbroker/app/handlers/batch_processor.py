@@ -2,8 +2,8 @@
 
     decode each ──► handler(values) ──► send the results to `to` ──► store the failed records again
 
-The handler fails all records if it raises, and single ones with `BatchRecord.fail`. The batch is done as a whole, so no
-commit ends within it, unless a record that cannot be decoded stops the app.
+The handler fails all records if it raises, and single ones with `BatchRecord.fail`. Records that an outage may
+have failed are not done, and run again in other batches.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.handlers.batch_context import BatchContext, BatchRecord
 from redbroker.app.handlers.batch_results import BatchResults
+from redbroker.app.handlers.partition_work import NotDone
 from redbroker.app.handlers.processor import RecordProcessor
-from redbroker.app.handlers.record_outages import Excused
 from redbroker.app.sending.result_buffer import Source
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.rejected_records import RejectedRecords
@@ -85,16 +85,19 @@ class BatchProcessor(RecordProcessor):
     async def _deliver_all(self, records: list[ConsumerRecord], span: Any) -> None:
         """Decode the records, and call the handler with those that can be decoded.
 
-        If an undecodable record must stop the subscription, handle only the records before it, and raise its error.
+        If an undecodable record must stop the subscription, it first becomes the beginning of a batch. So the records
+        before it are committed.
         """
         self._handler.check_threads()
         batch: list[Decoded] = []
-        fatal: tuple[ConsumerRecord, Exception] | None = None
-        for record in records:
+        left_records: list[ConsumerRecord] = []
+        for index, record in enumerate(records):
             try:
                 handler_and_record = await self._decode(record, span)
-            except Exception as error:
-                fatal = record, error
+            except Exception:
+                if index == 0:
+                    raise
+                left_records = records[index:]
                 break
             if handler_and_record is not None:
                 _, decoded = handler_and_record
@@ -103,14 +106,11 @@ class BatchProcessor(RecordProcessor):
         try:
             while batch:
                 batch = await self._call_handler(batch, span)
-        except Excused as excused:
-            if fatal is not None:  # these are not done either
-                excused.excuse.records.extend(records[records.index(fatal[0]) :])
+        except NotDone as not_done:
+            not_done.others += left_records
             raise
-        if fatal is not None:  # the stop commits this offset, so a restart begins exactly at the undecodable record
-            fatal_record, fatal_error = fatal
-            self.stopped_at[TopicPartition(fatal_record.topic, fatal_record.partition)] = fatal_record.offset
-            raise fatal_error
+        if left_records:
+            raise NotDone([], left_records)
 
     async def _call_handler(self, batch: list[Decoded], span: Any) -> list[Decoded]:
         """Call the handler once, send its results, and retry the records that have failed.
@@ -118,7 +118,7 @@ class BatchProcessor(RecordProcessor):
         Return the records for which the call must be repeated. There are some only with `exactly_once`, if a record
         has failed and the handler has sent something outside of `with record:`, which may be a result of that record.
 
-        Raises `Excused` with the records that are not done if an outage may have failed some.
+        Raises `NotDone` if an outage may have failed some.
         """
         topic = self._subscription.topic.name
         group = self._subscription.group
@@ -144,25 +144,25 @@ class BatchProcessor(RecordProcessor):
             if results is not None:
                 results.close()
         has_skipped = self._counts.inbox_skipped != earlier_skips
-        excuse = await self.outages.judge_batch(self._handler, records, call, batch_error, has_skipped=has_skipped)
+        not_done = await self.outages.judge_batch(self._handler, records, call, batch_error, has_skipped=has_skipped)
         if result_topic is not None and batch_error is None:
             try:
                 await self._send_results(result_topic, records, returned, results)
             except Exception as error:
                 batch_error = error
         failures = _collect_failures(records, batch_error)
-        excused_offsets = set() if excuse is None else {record.offset for record in excuse.records}
+        excused_offsets = set() if not_done is None else not_done.offsets
         if counted_failures := [failure for failure in failures if failure.record.offset not in excused_offsets]:
             await self._retry_all(counted_failures)
         if failures:
             record_error(span, failures[0].error)
-        if excuse is not None:
+        if not_done is not None:
             if results is None:
                 self._counts.handled += len(batch) - len(failures)
             else:  # discard all results, so that they are stored in the order of their records
                 done_offsets = {failure.record.offset for failure in counted_failures}
-                excuse.records[:] = [stored for stored, _ in batch if stored.offset not in done_offsets]
-            raise Excused(excuse)
+                not_done.others = [stored for stored, _ in batch if stored.offset not in done_offsets]
+            raise not_done
         if batch_error is not None:
             return []
         if results is not None:

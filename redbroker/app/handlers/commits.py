@@ -17,7 +17,8 @@ A batch is not counted, because any of its records may be the faulty one. "open 
 handler runs. The next member handles the records up to that one alone, and counts them. With `fast_recovery`, a backlog
 of single records is marked in the same way: see `record_marks.py`.
 
-The metadata ends with the events that the group has skipped, if there are any: see `skipped_events.py`.
+If records are done behind one that waits, a note of them follows: see `done_notes.py`. The metadata ends with the
+events that the group has skipped, if there are any: see `skipped_events.py`.
 
 Each commit has a leader epoch. With it, the next member finds out whether a failover has truncated the log since.
 """
@@ -30,6 +31,7 @@ import logging
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING
 
+from redbroker.app.handlers.backlog import NO_OFFSET
 from redbroker.app.handlers.record_marks import RecordMarks
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -37,9 +39,11 @@ from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.metadata.configs import METADATA_MIN
+from redbroker.machines.done_records import MARK as DONE_MARK
 from redbroker.machines.skipped_events import FEW_CHARACTERS_MAX, MARK
 
 if TYPE_CHECKING:
+    from redbroker.app.handlers.done_notes import DoneNotes
     from redbroker.app.handlers.skipped_events import SkippedEvents
     from redbroker.app.sending.result_buffer import ResultBuffer
     from redbroker.client.consumer.consumer import Consumer
@@ -50,8 +54,6 @@ log = logging.getLogger(get_earlier_logger_name(__name__))
 OPEN = "open"
 UNCERTAIN = (-1, "")
 """Stands for the last commit if that has failed. It may be stored or not, so the next commit is never skipped."""
-NO_OFFSET = -1
-"""Is below every offset, so no record is at or before it."""
 COUNTED_OFFSETS = 1_000
 """Offsets after the committed one whose deliveries are counted after a member died."""
 COUNTED_BATCHES = 100
@@ -59,14 +61,14 @@ COUNTED_BATCHES = 100
 DELIVERIES_MAX = 250
 """Deliveries in one commit: metadata may have 4,096 characters."""
 METADATA_MAX = 4_096
+DELIVERY_CHARACTERS = 100
+"""The note of done records leaves so much of the metadata free."""
 DELIVERY_COMMIT_MS = 5_000
 """Timeout of a commit that counts a delivery. If it fails, the delivery is not counted."""
 
 
 class OwnedPartition:
     """What was committed for one partition since this member owns it."""
-
-    __slots__ = ("committed", "count_below_offset", "deliveries", "is_closing", "marked_batch_end", "marks", "offset")
 
     def __init__(self, offset: int, deliveries: dict[int, int], count_below_offset: int) -> None:
         """Begin with what the previous owner has committed.
@@ -83,6 +85,8 @@ class OwnedPartition:
         self.marked_batch_end = max(batch_marks, default=NO_OFFSET)  # the last offset of an unfinished batch
         self.count_below_offset = count_below_offset
         self.committed: tuple[int, str] | None = None  # offset and metadata of this member's last commit
+        self.last_stored = UNCERTAIN  # the last one that has succeeded
+        self.uncounted_count = 0  # so many more deliveries are counted, however far they are behind a waiting record
         self.is_closing = False  # whether this member is giving the partition up
         self.marks: RecordMarks | None = None  # only if the previous member died, and single records may be marked
 
@@ -103,9 +107,10 @@ class SubscriptionCommits:
     marks_records        whether a backlog of single records is marked in one commit, instead of counted in one each
     buffer               commits offsets together with the results of handlers, if they are handled exactly once
     batch                the most records in one call of the handler
-    ahead_records        how far handlers can be ahead of the committed offset while a failed record waits in memory
+    ahead_records        how far handlers can be ahead of the committed offset without a note of done records
     restart_positions    gets the first commit of each partition, for the case that Redis loses all its commits
     skipped_events       supplies the end of the metadata
+    done_notes           supplies the part before that
     """
 
     def __init__(
@@ -121,9 +126,12 @@ class SubscriptionCommits:
         ahead_records: int = 0,
         restart_positions: dict[TopicPartition, OffsetAndMetadata] | None = None,
         skipped_events: SkippedEvents | None = None,
+        done_notes: DoneNotes | None = None,
     ) -> None:
         self._consumer = consumer
         self.skipped_events = skipped_events
+        self._done_notes = done_notes
+        self._metadata_max = METADATA_MAX  # until the cluster rejects that
         self._lost_commits = consumer.commits.watch_for_losses(has_transactions=buffer is not None)
         self._committable_offsets = committable_offsets
         self._redelivery_lock = redelivery_lock
@@ -167,6 +175,7 @@ class SubscriptionCommits:
         owned = OwnedPartition(offset, deliveries, count_below_offset=last_suspect_offset + 1)
         if previous_member_died:
             owned.count_below_offset = offset + self._counted_offsets
+            owned.uncounted_count = self._counted_offsets
             if self._marks_records:
                 owned.marks = RecordMarks(last_suspect_offset, asyncio.get_running_loop().time)
                 # The previous member may have passed its last mark without another commit.
@@ -226,7 +235,11 @@ class SubscriptionCommits:
     def counts_delivery(self, partition: TopicPartition, offset: int) -> bool:
         """Return whether deliveries of this record are counted. If so, its handler must run within `count_delivery`."""
         owned = self.partitions.get(partition)
-        return owned is not None and offset < owned.count_below_offset
+        if owned is None:
+            return False
+        if owned.uncounted_count > 0 and self._done_notes is not None and self._done_notes.is_ahead(partition):
+            return True
+        return offset < owned.count_below_offset
 
     @contextlib.asynccontextmanager
     async def count_delivery(self, partition: TopicPartition, offset: int, limit: int) -> AsyncIterator[bool]:
@@ -234,6 +247,7 @@ class SubscriptionCommits:
 
         Yields whether the handler may run: False if the record was delivered `limit` times before and never finished.
         """
+        self.partitions[partition].uncounted_count -= 1
         marks = self.partitions[partition].marks
         if marks is None:
             async with self._count_alone(partition, offset, limit, is_suspect=False) as may_deliver:
@@ -271,8 +285,10 @@ class SubscriptionCommits:
                 await self._commit_deliveries(partition)
             try:
                 yield may_deliver
-            except BaseException:  # a regular revocation or stop, or `RetryLater`: this delivery does not count
+            except BaseException:  # a regular revocation or stop, or `NotDone`: this delivery does not count
                 owned.deliveries[offset] = earlier_count
+                if not earlier_count:
+                    del owned.deliveries[offset]
                 raise
             del owned.deliveries[offset]
             # Commit at once that a redelivered record is done. If the next record killed this process before that,
@@ -292,6 +308,7 @@ class SubscriptionCommits:
             return
         owned = self.partitions[partition]
         owned.marked_batch_end = last_offset
+        owned.uncounted_count -= last_offset - first_offset + 1
         try:
             await self._commit_deliveries(partition)
             yield
@@ -376,7 +393,7 @@ class SubscriptionCommits:
                 has_died, deliveries = inherited.get(partition, (False, {}))
                 owned = OwnedPartition(position, deliveries, count_below_offset=0)
                 metadata = owned.format_metadata(closing=not has_died)
-                changes[partition] = position, self._add_skipped(metadata, partition, position)
+                changes[partition] = position, self._add_notes(metadata, partition, position, is_last=False)
         for partition in self.partitions.keys() & assigned:
             owned = self.partitions[partition]
             done_offset = max(owned.offset, offsets.get(partition, 0))
@@ -384,21 +401,35 @@ class SubscriptionCommits:
             metadata = ""
             if self._counts_deliveries:
                 metadata = owned.format_metadata(closing=owned.is_closing)
-            metadata = self._add_skipped(metadata, partition, owned.offset)
+            metadata = self._add_notes(metadata, partition, owned.offset, is_last=owned.is_closing)
             if owned.committed != (owned.offset, metadata):
                 changes[partition] = owned.offset, metadata
         return changes
 
-    def _add_skipped(self, metadata: str, partition: TopicPartition, offset: int) -> str:
-        """Return metadata with the events that were skipped before `offset`. The last deliveries make room for them."""
-        ledger = self.skipped_events.advance(partition, offset) if self.skipped_events else ""
-        if not ledger:
+    def _add_notes(self, metadata: str, partition: TopicPartition, offset: int, *, is_last: bool) -> str:
+        """Return metadata with what is done after `offset`, and skipped before. The last deliveries make room."""
+        if self.skipped_events is None:
             return metadata
-        length_max = METADATA_MIN if len(ledger) <= FEW_CHARACTERS_MAX else METADATA_MAX
+        ledger = self.skipped_events.advance(partition, offset)
+        ledger_room = max(len(ledger), FEW_CHARACTERS_MAX if self.skipped_events.may_skip else 0)
+        room = self._metadata_max - DELIVERY_CHARACTERS - ledger_room
+        done = self._done_notes.format(partition, offset, room, is_last=is_last) if self._done_notes else ""
+        notes = f"{done} {ledger}".strip()
+        if not notes:
+            return metadata
+        length_max = METADATA_MIN if len(notes) <= METADATA_MIN - DELIVERY_CHARACTERS // 2 else METADATA_MAX
         words = metadata.split()
-        while len(words) > 2 and len(" ".join(words)) + 1 + len(ledger) > length_max:
+        while len(words) > 2 and len(" ".join(words)) + 1 + len(notes) > length_max:
             del words[-2]  # the last word can be the mark of a batch
-        return " ".join([*words, ledger])
+        return " ".join([*words, notes])
+
+    def _shrink_notes(self) -> None:
+        """Keep to the least metadata that a cluster may allow, because this one has rejected a commit as too long."""
+        self._metadata_max = METADATA_MIN
+        if self.skipped_events is not None and self._done_notes is not None:
+            self.skipped_events.shrink()
+            for partition, owned in self.partitions.items():
+                self._done_notes.go_back(partition, *owned.last_stored)
 
     async def _store(self, changes: Mapping[TopicPartition, tuple[int, str]], timeout_ms: float | None) -> None:
         """Commit an offset and its metadata for each partition, with the leader epoch of its position."""
@@ -416,14 +447,15 @@ class SubscriptionCommits:
         except KafkaError as error:
             if error.code is ErrorCode.FENCED_MEMBER_EPOCH:  # it does not say which partition has lost a commit
                 await self._lost_commits.check(self._consumer.assignment())
-            if error.code is ErrorCode.OFFSET_METADATA_TOO_LARGE and self.skipped_events:
-                self.skipped_events.shrink()
+            if error.code is ErrorCode.OFFSET_METADATA_TOO_LARGE:
+                self._shrink_notes()
             raise
         for partition, commit in commits.items():
             self._restart_positions.setdefault(partition, commit)
             self._consumer.commits.forget_committed_resets(partition, commit.offset)
         for partition, owned in owned_before.items():
             owned.committed = changes[partition]
+            owned.last_stored = changes[partition]
 
     async def report_lost_commits(self, leaving: Collection[TopicPartition]) -> None:
         """Log it if the group has lost commits of these partitions, or of those that were given up earlier."""
@@ -438,6 +470,8 @@ class SubscriptionCommits:
             self._consumer.commits.forget_resets(partition)
             if self.skipped_events:
                 self.skipped_events.forget(partition)
+            if self._done_notes:
+                self._done_notes.forget(partition)
             if self._buffer is not None:
                 self._buffer.forget(partition)
 
@@ -477,7 +511,8 @@ def parse_metadata(committed: OffsetAndMetadata) -> tuple[bool, dict[int, int]]:
     The metadata looks like "open 3:1 7:2". A member removes "open" when it gives up the partition, so the word remains
     only if it died. "3:1" says that the record 3 after the committed offset was delivered once.
     """
-    words = committed.metadata.partition(" " + MARK)[0].split(" ")
+    without_ledger = committed.metadata.partition(" " + MARK)[0]
+    words = without_ledger.partition(" " + DONE_MARK)[0].split(" ")
     died = words[0] == OPEN
     deliveries: dict[int, int] = {}
     delivery_words = words[1:] if died else words

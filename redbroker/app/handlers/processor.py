@@ -6,8 +6,7 @@
 
 A record is done when its handler has returned, or when its copy is stored in a retry or dead-letter topic. If neither
 is configured, or the copy cannot be stored, `process` raises: the subscription stops and does not commit the record.
-With `keep_order`, there is no retry topic: `process` raises `RetryLater`, and the record is not done.
-If an outage may have caused the failure, `process` raises `Excused`, and the record has used no attempt.
+If the record must wait in its place, for an outage or with `keep_order`, `process` raises `NotDone`.
 """
 
 from __future__ import annotations
@@ -21,16 +20,18 @@ from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.context import Context
 from redbroker.app.calls.handler import Handler
 from redbroker.app.calls.log_fields import LogFields, describe_record
+from redbroker.app.calls.outage_watch import Verdict, format_reason
 from redbroker.app.handlers.commits import SubscriptionCommits
 from redbroker.app.handlers.event_group import EventGroup
 from redbroker.app.handlers.handler_inbox import SKIPPED
 from redbroker.app.handlers.key_guard import KeyGuard
-from redbroker.app.handlers.ordered_executor import RetryLater
-from redbroker.app.handlers.record_outages import Excused, RecordOutages, name_work
+from redbroker.app.handlers.partition_work import Failure, NotDone
+from redbroker.app.handlers.record_outages import RecordOutages
 from redbroker.app.handlers.result_sender import PendingResult, ResultSender
 from redbroker.app.handlers.subscription import Subscription
 from redbroker.app.retries import (
     AT_FAULT_HEADER,
+    UNLIMITED_ATTEMPTS,
     History,
     RetriedRecord,
     build_failure_headers,
@@ -57,6 +58,8 @@ from redbroker.machines.skipped_events import format_resend_command
 log = logging.getLogger(get_earlier_logger_name(__name__))
 
 LOGGED_TYPES_MAX = 100
+REPORTED_ATTEMPT = 5
+"""After so many attempts, a record with the default `Retry` would be a dead letter."""
 
 
 class DeliveryLimitError(Exception):
@@ -97,8 +100,6 @@ class RecordProcessor:
         self._handler = next(iter(self._handlers.values()))  # for `check_threads`, any will do: they share one pool
         self._logged_types: set[str] = set()
         self._reminders = Reminders(log)
-        self.stopped_at: dict[TopicPartition, int] = {}
-        """The offset at which a batch has stopped the subscription. The records before it are done."""
         survives_failures = subscription.dlq is not None or subscription.options["retry"].attempts > 1
         self.result_sender = ResultSender(sender, self._confirm_session, resends=survives_failures)
         self.key_guard = KeyGuard(subscription.topic.name)
@@ -130,14 +131,6 @@ class RecordProcessor:
         A record whose headers name no group counts as one of this group.
         """
         return history.group not in ("", self._subscription.group)
-
-    def find_handler(self, record: ConsumerRecord) -> Handler | None:
-        """Return the handler that `process` would call for a record; None if it has none, or cannot be decoded."""
-        try:
-            event_type, _ = _decode_with_type(self._subscription, record)
-        except Exception:
-            return None
-        return self._handlers.get(event_type)
 
     # --- inside --------------------------------------------------------------------------------------------------
 
@@ -190,8 +183,7 @@ class RecordProcessor:
                 self.outages.note_success(handler, record, call)
             if result_topic is not None and result is not None:
                 partition = TopicPartition(record.topic, record.partition)
-                is_in_turn = not self.outages.out_of_turn or name_work(record) not in self.outages.out_of_turn
-                if results is None and is_in_turn and not self._commits.counts_delivery(partition, record.offset):
+                if results is None and not self._commits.counts_delivery(partition, record.offset):
                     pending_result = PendingResult(partition)
                     await self.result_sender.send(pending_result, result_topic, result, decoded.key)
                 else:
@@ -202,15 +194,14 @@ class RecordProcessor:
                 results.keep_source(Source([record], partial(self._fail_rejected, record, context.attempt, results)))
         except Exception as error:
             if self._buffer is not None:
-                self._buffer.begin(record)  # discards what the failed attempt has sent
-            if not has_returned and (excuse := await self.outages.judge(handler, record, call, error)):
-                record_error(span, error)
-                raise Excused(excuse) from None
-            await self._confirm_session()
-            retry_later = await self._retry(record, context.attempt, error)
+                self._buffer.discard(record)
+            failure = None if has_returned else await self.outages.judge(handler, record, call, error)
+            if failure is None:
+                await self._confirm_session()
+                failure = await self._retry(record, context.attempt, error)
             record_error(span, error)
-            if retry_later is not None:
-                raise retry_later from None
+            if failure is not None:
+                raise NotDone([failure]) from None
             return
         finally:
             if pending_result is not None:
@@ -305,40 +296,31 @@ class RecordProcessor:
 
     async def _retry(
         self, record: ConsumerRecord, attempt: int, error: Exception, *, is_last: bool = False
-    ) -> RetryLater | None:
+    ) -> Failure | None:
         """Send a failed record to the next retry topic, or to the dead-letter topic, or raise its error.
 
-        If it has another attempt with `keep_order`, send nothing, and return what the caller must raise for that.
+        If it has another attempt with `keep_order`, send nothing, and return how it must wait.
         """
         subscription = self._subscription
         retry = subscription.options["retry"]
         self._chain.note_failure(record, error)
-        retry_later = None
-        if not is_last and retry.again(attempt, error):
+        failure = None
+        if retry.again(attempt, error) and not (is_last or self.outages.is_given_up(record)):
             due_ms = self._sender.clock.now_ms() + round(retry.pause_s(attempt) * 1000)
             history = find_earlier_attempts(record, subscription.topic.name)
             headers = build_failure_headers(record, error, subscription.group, due_ms, history)
-            if retry._lists_as_outage(error):  # so its next attempt counts, also if no other record comes by then
+            if self.outages.is_at_fault(record):  # so its next attempt counts, also if no other record comes by then
                 headers.append((AT_FAULT_HEADER, b"1"))
             if retry.keep_order:
                 retried_record = RetriedRecord(*record._replace(headers=headers))
-                retry_later = RetryLater(retried_record, retry.pause_s(attempt))
+                failure = Failure(retried_record, Verdict.COUNTS, format_reason(error), attempt, retry.pause_s(attempt))
             else:
                 topic = choose_retry_topic(
                     subscription.topic.name, subscription.group, attempt, self._sender.engine.topics.all()
                 )
                 await send_copy(self._sender_of(record), topic, record, headers, self._name(record))
             self._counts.retried += 1
-            log.info(
-                "%s: attempt %d of %d failed, the next one is in %s s: %s%s",
-                self._name(record),
-                attempt,
-                retry.attempts,
-                retry.pause_s(attempt),
-                format_error(error),
-                format_error_location(error),
-                exc_info=self._chain.tracebacks.return_if_new(error),
-            )
+            self._log_retry(record, attempt, error)
         elif subscription.dlq is not None:
             await self._send_to_dlq(record, error)
         else:
@@ -348,7 +330,31 @@ class RecordProcessor:
                 self._name(record),
             )
             raise error
-        return retry_later
+        return failure
+
+    def _log_retry(self, record: ConsumerRecord, attempt: int, error: Exception) -> None:
+        """Log a failed attempt. If no dead letter will ever report the error, also log one when it lasts."""
+        retry = self._subscription.options["retry"]
+        is_unlimited = retry.attempts == UNLIMITED_ATTEMPTS
+        name = self._name(record)
+        log.info(
+            "%s: attempt %s failed, the next one is in %s s: %s%s",
+            name,
+            attempt if is_unlimited else f"{attempt} of {retry.attempts}",
+            retry.pause_s(attempt),
+            format_error(error),
+            format_error_location(error),
+            exc_info=self._chain.tracebacks.return_if_new(error),
+        )
+        if is_unlimited and attempt == REPORTED_ATTEMPT:
+            log.error(
+                "%s has failed %d times, and its key waits until it succeeds: %s. To see all such keys: %s",
+                name,
+                attempt,
+                format_reason(error),
+                format_command("group describe", self._subscription.group),
+                exc_info=self._chain.tracebacks.share(error, name),
+            )
 
     async def _handle_undecodable(self, record: ConsumerRecord, error: Exception) -> None:
         """Do what the option `undecodable` says: raise the error, make the record a dead letter, or skip it."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 
-from redbroker.app.handlers.keyed_executor import NO_OFFSET
+from redbroker.app.handlers.backlog import NO_OFFSET
 
 FIRST_RECORDS = 8
 """Records that are counted before the first mark. A faulty record is usually close to the last commit."""

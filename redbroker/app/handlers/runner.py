@@ -1,9 +1,8 @@
 """Runs one subscription: reads its topic and retry topics as a member of the group, and commits what is done.
 
 Consumer.getmany ──► not due yet: pause the partition until then
-                └──► KeyedExecutor: in order per partition or key ──► RecordProcessor ──► done
-With `batch`, BatchExecutor and BatchProcessor replace these two. With `keep_order`, OrderedExecutor replaces the first.
-committed: per partition, the offset of the first record that is not done
+                └──► Executor: in order per partition or key ──► RecordProcessor, or BatchProcessor ──► done
+committed: per partition, the offset of the first record that is not done, and a note of later ones that are
 
 If a failover truncates a log or loses a commit, the member loses that partition and gets it again. So it forgets all
 offsets that it remembers, and starts as a new member would: at the stored commit, or at the truncation if that is
@@ -17,7 +16,7 @@ import contextlib
 import logging
 import time
 from collections import Counter
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -25,23 +24,25 @@ from redbroker.app.calls.chain import Chain
 from redbroker.app.calls.hooks import Hook
 from redbroker.app.calls.labels import build_own_label, format_function_names
 from redbroker.app.calls.outage_reporter import OutageReporter
-from redbroker.app.calls.outages import Outages
+from redbroker.app.calls.outage_watch import OutageWatch
 from redbroker.app.calls.probes import Probes
 from redbroker.app.calls.runner import Runner
-from redbroker.app.handlers.batch_executor import BatchExecutor
+from redbroker.app.handlers.backlog import NO_OFFSET
 from redbroker.app.handlers.batch_processor import BatchProcessor
-from redbroker.app.handlers.commits import NO_OFFSET, SubscriptionCommits
+from redbroker.app.handlers.commits import SubscriptionCommits
 from redbroker.app.handlers.deleted_topics import DeletedTopics
+from redbroker.app.handlers.done_notes import DoneNotes
+from redbroker.app.handlers.executor import Executor
 from redbroker.app.handlers.finished_retries import FinishedRetries
 from redbroker.app.handlers.group_start import GroupStart
-from redbroker.app.handlers.keyed_executor import AHEAD_RECORDS_MAX, KeyedExecutor
-from redbroker.app.handlers.ordered_executor import OrderedExecutor
-from redbroker.app.handlers.outage_waits import OutageWaits
+from redbroker.app.handlers.partition_work import Limits
 from redbroker.app.handlers.processor import RecordProcessor
+from redbroker.app.handlers.read_limits import AHEAD_RECORDS_MAX, ReadLimits
+from redbroker.app.handlers.record_loader import LEFT_IN_LOG, RecordLoader
 from redbroker.app.handlers.record_outages import RecordOutages
 from redbroker.app.handlers.skipped_events import SkippedEvents
 from redbroker.app.handlers.subscription import Subscription
-from redbroker.app.retries import History, parse_history
+from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX, History, parse_history
 from redbroker.app.sending.result_buffer import ResultBuffer
 from redbroker.app.sending.sender import RunningInstance, Sender
 from redbroker.app.values.schema_waits import CURRENT_WAITS, SchemaWaits
@@ -50,7 +51,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.progress import STALLED_S, DueStep, RerunCause
 from redbroker.base.retry_topics import build_retry_pattern
 from redbroker.base.timeouts import timeout
-from redbroker.base.types import TopicPartition
+from redbroker.base.types import TopicPartition, format_record_position
 from redbroker.client.consumer.config import RebalanceListener
 from redbroker.client.consumer.consumer import Consumer
 from redbroker.client.consumer.health import measure_oldest_s
@@ -62,9 +63,9 @@ from redbroker.engine.groups.outage_reports import ReportedOutage
 log = logging.getLogger(get_earlier_logger_name(__name__))
 
 COMMIT_S = 0.2
+"""Time between commits."""
 IDLE_COMMIT_S = 5.0
 """How often an idle subscription looks for something to commit, although nothing has arrived."""
-"""Time between commits."""
 GATHER_S = 0.05
 """With `exactly_once`, a commit waits up to so long while handlers finish without a pause."""
 CONCURRENCY = 16
@@ -123,9 +124,14 @@ class SubscriptionRunner(Runner, RebalanceListener):
         if subscription.options["exactly_once"]:
             self.buffer = ResultBuffer(sender, self.consumer, self._transactions, producer.config.buffer_bytes)
         batch_size = subscription.batch or 1
-        keeps_order = subscription.options["retry"].keep_order
-        self._orders_by_partition = subscription.options["parallel_by_key"] <= 1 and not keeps_order
+        retry = subscription.options["retry"]
+        # A process of 0.10 knows no notes, and would store their results again. But it cannot have so many attempts.
+        writes_notes = self.buffer is None or retry.attempts > USUAL_ATTEMPTS_MAX
         self._skipped_events = SkippedEvents(self._connection.engine, self.consumer, subscription)
+        self._done_notes = DoneNotes(self.consumer, self._skipped_events, writes=writes_notes)
+        self._read_limits = ReadLimits(subscription.group, self._done_notes, self._skipped_events, self.buffer)
+        self._loader = RecordLoader(self._connection, subscription.group)
+        self._repeated_count = 0
         self.commits = SubscriptionCommits(
             self.consumer,
             self._committable_offsets,
@@ -134,9 +140,10 @@ class SubscriptionRunner(Runner, RebalanceListener):
             marks_records=subscription.options["fast_recovery"],
             buffer=self.buffer,
             batch=batch_size,
-            ahead_records=AHEAD_RECORDS_MAX if keeps_order else 0,
+            ahead_records=AHEAD_RECORDS_MAX if retry.keep_order and not writes_notes else 0,
             restart_positions=restart_positions,
             skipped_events=self._skipped_events,
+            done_notes=self._done_notes,
         )
         topic = subscription.topic.name
         self._chain = Chain(
@@ -147,7 +154,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             failures=instance.failures,
             hooks=hooks,
         )
-        self.outages = Outages(self.name, self._clock, create_probes())
+        self.outages = OutageWatch(self.name, self._clock, create_probes())
         self._outage_reporter = OutageReporter(
             self._connection.engine,
             subscription.group,
@@ -165,7 +172,6 @@ class SubscriptionRunner(Runner, RebalanceListener):
             buffer=self.buffer,
             outages=RecordOutages(subscription, self.outages),
         )
-        self._outage_waits = OutageWaits(subscription, self.processor, self.outages, self._resume)
         self.executor = self._make_executor()
         self._connect_executor(is_idempotent=producer.config.enable_idempotence)
         self._poll_records_max = max(self.consumer.config.max_poll_records, batch_size)
@@ -198,64 +204,60 @@ class SubscriptionRunner(Runner, RebalanceListener):
             consumer._default_assignor = "range"
         return consumer
 
-    def _make_executor(self) -> KeyedExecutor[ConsumerRecord] | BatchExecutor[ConsumerRecord]:
-        """Return the executor that calls `processor`: with batches, or with single records in order per key."""
+    def _make_executor(self) -> Executor:
         subscription = self.subscription
         parallel = subscription.options["parallel_by_key"]
         batch_size = subscription.batch or 1
-        in_flight_max = max(IN_FLIGHT, 2 * parallel * batch_size)
-        concurrency = subscription.options["concurrency"] or max(CONCURRENCY, parallel)
-        if isinstance(self.processor, BatchProcessor):
-            return BatchExecutor(
-                self._outage_waits.handle_batch,
-                size=batch_size,
-                wait_ms=subscription.batch_wait_ms or 0,
-                in_flight_max=in_flight_max,
-                concurrency=concurrency,
-                last_unbatched_offset=self.commits.last_unfinished_offset,
-                on_room=self._resume,
-                clock=self._clock,
-            )
-        if subscription.options["retry"].keep_order:
-            return OrderedExecutor(
-                self._outage_waits.handle,
-                parallel=parallel,
-                in_flight_max=in_flight_max,
-                concurrency=concurrency,
-                last_sequential_offset=self.commits.last_unfinished_offset,
-                on_room=self._resume,
-                measure_results=(lambda _: 0) if self.buffer is None else self.buffer.measure_results,
-                clock=self._clock,
-            )
-        return KeyedExecutor(
-            self._outage_waits.handle,
+        limits = Limits(
             parallel=parallel,
-            in_flight_max=in_flight_max,
-            concurrency=concurrency,
-            last_sequential_offset=self.commits.last_unfinished_offset,
-            on_room=self._resume,
+            concurrency=subscription.options["concurrency"] or max(CONCURRENCY, parallel),
+            in_flight_max=max(IN_FLIGHT, 2 * parallel * batch_size),
+            batch=batch_size,
+            batch_wait_ms=subscription.batch_wait_ms or 0,
+            batch_has_gaps=self.buffer is None,  # the results of a batch are stored together
+        )
+        return Executor(
+            self._handle,
+            limits,
+            watch=self.outages,
+            clock=self._clock,
+            last_lone_offset=self.commits.last_unfinished_offset,
+            on_full_change=self._pause_or_resume,
         )
 
     def _connect_executor(self, *, is_idempotent: bool) -> None:
         """Give the processor and the buffer what they need from the executor, which is created after them."""
         self.processor.key_guard.list_running = self.executor.list_running
-        self._outage_waits.executor = self.executor
-        if self.buffer is not None:  # results behind a record that waits for an outage must not stop the polls
-            self.buffer.get_committable_offsets = self._find_storable_offsets
-        if isinstance(self.executor, OrderedExecutor):
-            # No handler runs ahead of a result: if that cannot be stored, its record is retried before the next one.
-            # And results behind a record that waits must not stop the polls, which serve all partitions.
-            if self.buffer is not None:
-                self.buffer.get_committable_offsets = self.executor.committable
-            else:  # with a buffer, a dead letter is stored together with its commit
-                self.processor.find_failed_before = self.executor.find_failed_before
+        if self.buffer is not None:
+            self.buffer.is_held = self._done_notes.is_held  # such results must not stop the polls of all partitions
+            self.buffer.was_ahead = self._done_notes.was_ahead
+        else:  # with a buffer, a dead letter is stored together with its commit
+            self.processor.find_failed_before = self.executor.find_failed_before
         # Without idempotence, a repeated request could change the order of results that are sent concurrently.
-        elif isinstance(self.executor, KeyedExecutor) and is_idempotent:
+        # With `keep_order`, a record whose result cannot be stored is retried before the next one of its key.
+        if is_idempotent and not self.subscription.options["retry"].keep_order:
             self.processor.result_sender.start_next_handler = self.executor.release
 
-    def _find_storable_offsets(self) -> dict[TopicPartition, int] | None:
-        """Return the committable offsets while a record waits for an outage, and otherwise None."""
-        return self.executor.committable() if self._outage_waits.partitions else None
+    def _handle(self, records: list[ConsumerRecord]) -> Coroutine[Any, Any, None]:
+        """Return the work of one call, for the executor."""
+        for record in records:
+            if record.value is LEFT_IN_LOG:
+                return self._load_and_handle(records)
+        if isinstance(self.processor, BatchProcessor):
+            return self.processor.process_batch(records)
+        return self.processor.process(records[0])
+
+    async def _load_and_handle(self, records: list[ConsumerRecord]) -> None:
+        if loaded := await self._loader.load(records):
+            self.executor.begin_again()
+            await self._handle(loaded)
+
+    def give_up(self, partition: TopicPartition, offset: int) -> bool:
+        """Let a waiting record run once more, and become a dead letter if that fails. Return whether it will."""
+        if self.subscription.dlq is None or not self.executor.run_soon(partition, offset):
+            return False
+        self.processor.outages.given_up.setdefault(partition, set()).add(offset)
+        return True
 
     @property
     def failure_message(self) -> str:
@@ -312,7 +314,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
         if self.executor.is_idle and not self.executor.held_back:
             return due_steps
         limit_s = max(STALLED_S, self.subscription.stuck_after_s)
-        waiting_partitions = self._outage_waits.partitions  # their outage is reported instead
+        waiting_partitions = self.executor.outage_partitions  # their outage is reported instead
+        if self.subscription.options["retry"].attempts > USUAL_ATTEMPTS_MAX:  # and so are keys that wait for a fix
+            waiting_partitions |= self.executor.get_held_backlogs().keys() - self._read_limits.reached
         for partition, owned in self.commits.partitions.items():
             done_offset = max(owned.offset, done_offsets.get(partition, 0))
             if done_offset < consumer.polled_to(partition) and partition not in waiting_partitions:
@@ -333,15 +337,16 @@ class SubscriptionRunner(Runner, RebalanceListener):
     def count_reruns(self) -> Counter[RerunCause]:
         """Return how often records may be handled twice, by cause."""
         reruns = self.consumer.commits.reruns.copy()
-        reruns["interrupted"] = self.counts.interrupted
-        if isinstance(self.executor, OrderedExecutor):
-            reruns["interrupted"] += self.executor.given_up_count
+        reruns["interrupted"] = self.counts.interrupted + self._repeated_count
         return reruns
 
     @property
     def retrying_s(self) -> float:
         """How long ago the oldest record that is retried in memory has first failed; 0 if there is none."""
-        return self.executor.retrying_s if isinstance(self.executor, OrderedExecutor) else 0.0
+        retried = [key for key in self.executor.list_waiting(limit=1) if key.attempts]
+        if not retried or self.subscription.options["retry"].attempts == UNLIMITED_ATTEMPTS:  # it stops nothing
+            return 0.0
+        return (self._clock.now_ms() - retried[0].since_ms) / 1000
 
     # --- for tests without a server ------------------------------------------------------------------------------
 
@@ -359,7 +364,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             partitions = {TopicPartition(name, index) for index in range(topic.partitions)} - set(self.postponed)
             if not partitions <= self.consumer.assignment():
                 return False
-            partitions -= self._outage_waits.partitions & self.executor.full_partitions
+            partitions -= self.executor.get_held_backlogs().keys() & self.executor.full_partitions
             if not partitions:
                 continue
             end_offsets = await self.consumer.end_offsets(*partitions)
@@ -373,8 +378,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         if not await self.has_started_all():
             return False
         has_unstored_results = self.buffer is not None and self.buffer.nbytes > 0
-        is_probe_due = self.executor.suspended_count > self.outages.count_resting()
-        return self.executor.is_idle and not is_probe_due and not has_unstored_results
+        return self.executor.is_idle and not has_unstored_results
 
     # --- reading and committing ----------------------------------------------------------------------------------
 
@@ -406,7 +410,6 @@ class SubscriptionRunner(Runner, RebalanceListener):
         await self._supervisor.stop()
         with self._warn_of_interrupted():
             offsets = await self.executor.close(self.subscription.drain_s)
-        offsets = offsets | self.processor.stopped_at
         self._chain.close()
         await self.outages.close()
         if self._supervisor.failure is not None and self.consumer.config.auto_offset_reset != "earliest":
@@ -420,6 +423,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         except KafkaError as error:
             log.warning("%s: the last commit has failed, so records may be handled again: %s", self.name, error)
         else:
+            self._warn_of_repeats(self.consumer.assignment())
             with contextlib.suppress(KafkaError, TimeoutError):
                 async with timeout(LAST_COMMIT_MS / 1000):
                     await self._finished_retries.delete()
@@ -434,6 +438,14 @@ class SubscriptionRunner(Runner, RebalanceListener):
         yield
         if count := self.counts.interrupted - earlier_count:
             log.warning("%s: running calls were cancelled (%d). Their records are handled again.", self.name, count)
+
+    def _warn_of_repeats(self, partitions: Iterable[TopicPartition]) -> None:
+        """Log the partitions whose last commit does not note all that is done behind a waiting record."""
+        for partition in partitions:
+            if (offset := self._done_notes.find_repeated_offset(partition)) is not None:
+                self._repeated_count += 1
+                position = format_record_position(*partition, offset)
+                log.warning("%s waits. The next owner of the partition handles records after it again.", position)
 
     def _find_unread_offsets(self) -> dict[TopicPartition, int]:
         """Return for each partition its first offset in the last poll, or else the offset where polling continues."""
@@ -457,10 +469,19 @@ class SubscriptionRunner(Runner, RebalanceListener):
                 await self.buffer.wait_for_space()
             for record in records:
                 await self._submit(record)
+            self._apply_read_limits()
             for partition in self._idle_partitions - self.commits.partitions.keys():
                 if self._has_passed_only_markers(partition):
                     await self.commits.start(partition, self.consumer.polled_to(partition))
                     self.consumer._fetcher.arrived.set()  # ends the idle wait for the next commit
+
+    def _apply_read_limits(self) -> None:
+        """Stop reading the partitions in which too much waits, and free what was read again for the others."""
+        backlogs = self.executor.get_held_backlogs()
+        self._loader.keep_only(backlogs)
+        if backlogs or self._read_limits.reached:
+            self._read_limits.update(backlogs)
+            self.executor.limit_reading(self._read_limits.reached)
 
     def _has_passed_only_markers(self, partition: TopicPartition) -> bool:
         """Return whether polls have moved past the commit of a partition without a record for the handler.
@@ -498,7 +519,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         return offsets
 
     async def _submit(self, record: ConsumerRecord) -> None:
-        """Give a polled record to the executor, with the key that orders it. Postpone a retry that is not due yet."""
+        """Give a polled record to the executor. Postpone a retry that is not due yet."""
         partition = TopicPartition(record.topic, record.partition)
         if partition in self._discarded_partitions:
             return
@@ -508,14 +529,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             if due_ms > self._clock.now_ms() and not self.processor.is_of_another_group(history):
                 await self._postpone(partition, record.offset, due_ms)
                 return
-        key: Hashable
-        if self._orders_by_partition:
-            key = partition
-        elif record.key is not None or self.subscription.options["parallel_by_key"] <= 1:
-            key = (partition, record.key)
-        else:  # records without a key have no order, so each gets a key of its own
-            key = (partition, record.offset, None)
-        await self._execute(partition, record.offset, key, record)
+        await self._execute(partition, record, end_offset=record.offset + 1)
 
     async def _submit_broken(self, broken: BrokenBatchError) -> None:
         """Continue after a batch that cannot be decoded, and make its bytes one dead letter.
@@ -529,16 +543,10 @@ class SubscriptionRunner(Runner, RebalanceListener):
             partition.topic, partition.partition, offset=broken.first, timestamp_ms=-1, key=None, value=broken
         )
         await self._seek(partition, broken.end)
-        await self._execute(partition, last_offset=broken.end - 1, key=partition, record=record)
+        await self._execute(partition, record, end_offset=broken.end)
 
-    async def _execute(
-        self, partition: TopicPartition, last_offset: int, key: Hashable, record: ConsumerRecord
-    ) -> None:
-        """Submit a record to the executor, and pause its partition if that becomes full.
-
-        `last_offset` is usually the record's offset. If `record` is the placeholder for a whole batch that cannot be
-        decoded, it is the last offset of that batch.
-        """
+    async def _execute(self, partition: TopicPartition, record: ConsumerRecord, end_offset: int) -> None:
+        """Submit a record that ends before `end_offset` to the executor, unless an earlier member has done it."""
         self._idle_partitions.discard(partition)
         if partition not in self.commits.partitions:
             await self.commits.start(partition, record.offset)
@@ -548,10 +556,13 @@ class SubscriptionRunner(Runner, RebalanceListener):
             record = await self._skipped_events.screen(record)
             if partition in self._discarded_partitions:
                 return
-        was_full = partition in self.executor.full_partitions
-        self.executor.submit(partition, last_offset, key, record)
-        if partition in self.executor.full_partitions and not was_full:
-            self.consumer.pause(partition, keep=True)  # keeps the records that are fetched already
+        if partition not in self.executor:
+            self._done_notes.begin(partition, record.offset, self.executor.add_partition(partition))
+        if partition in self._done_notes.catching_up:
+            is_done = await self._done_notes.pass_over(partition, record, end_offset)
+            if is_done or partition in self._discarded_partitions:
+                return
+        self.executor.submit(partition, self.processor.outages.choose_key(record), record, end_offset)
 
     def _compute_due_ms(self, partition: TopicPartition, record: ConsumerRecord, history: History) -> int:
         """Return when a retry is due: usually at the time in its header.
@@ -597,6 +608,12 @@ class SubscriptionRunner(Runner, RebalanceListener):
         """Continue at an offset that was fetched, and keep the leader epoch with which a truncation is detected."""
         leader_epoch = self.consumer.commits.get_leader_epoch(partition)
         await self.consumer.seek(partition, offset, leader_epoch=leader_epoch)
+
+    def _pause_or_resume(self, partition: TopicPartition) -> None:
+        if partition not in self.executor.full_partitions:
+            self._resume(partition)
+        elif partition in self.consumer.assignment():
+            self.consumer.pause(partition, keep=True)  # keeps the records that are fetched already
 
     def _resume(self, partition: TopicPartition) -> None:
         """Resume a partition, unless its next record is not due or it has too many records in flight."""
@@ -697,6 +714,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
                 raise
             log.warning("%s: the last commit has failed, so records may be handled again: %s", self.name, error)
         else:
+            self._warn_of_repeats(revoked)
             await self._deleted_topics.check_revoked(revoked)
         finally:
             self.commits.forget(revoked)
@@ -718,7 +736,9 @@ class SubscriptionRunner(Runner, RebalanceListener):
                 task.cancel()
         with self._warn_of_interrupted():
             offsets = await self.executor.remove(partitions, drain_s)
-        self._outage_waits.forget_partitions(partitions)
+        self._loader.keep_only(self.executor.get_held_backlogs())
+        for partition in partitions:
+            self.processor.outages.given_up.pop(partition, None)
         return offsets
 
     def _is_cancelled(self) -> bool:

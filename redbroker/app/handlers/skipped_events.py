@@ -116,6 +116,38 @@ class SkippedEvents:
             owned.encoded = owned.ledger.encode()
         return owned.encoded
 
+    @property
+    def may_skip(self) -> bool:
+        return self._types is not None
+
+    def count_skips(self, partition: TopicPartition) -> int:
+        """Return how many skipped events no commit has passed."""
+        owned = self._partitions.get(partition)
+        return 0 if owned is None else len(owned.skips)
+
+    def find_first_skips(self, partition: TopicPartition) -> dict[str, int]:
+        """Return the first offset of each type of skipped events that is not in the ledger. Call it after `advance`."""
+        owned = self._partitions.get(partition)
+        return {} if owned is None else {type_name: offset for offset, type_name in reversed(owned.skips)}
+
+    def has_copies(self, partition: TopicPartition) -> bool:
+        """Return whether a partition has resent events. Only a commit that passes them says which ones were taken."""
+        owned = self._partitions.get(partition)
+        return owned is not None and bool(owned.cursors)
+
+    async def read_type_name(self, record: ConsumerRecord) -> str | None:
+        """Return the name under which a record would be noted as skipped; None if this process cannot know it."""
+        if self._types is None:
+            return None
+        await self._subscription.topic.load_schemas([record])
+        try:
+            event_type, _ = self._types.read(record)
+        except KeyboardInterrupt:
+            raise
+        except BaseException:  # the processor decodes it again, and does what the option `undecodable` says
+            return None
+        return self._types.read_stored_name(event_type, record)
+
     def shrink(self) -> None:
         """Store fewer types from now on, because the cluster has rejected the metadata of a commit as too long."""
         self._characters_max = FEW_CHARACTERS_MAX
@@ -139,7 +171,8 @@ class SkippedEvents:
     # --- inside --------------------------------------------------------------------------------------------------
 
     def _parse_stored(self, partition: TopicPartition) -> Ledger:
-        return parse_ledger(self._consumer.commits.start_metadata.get(partition, ""))
+        commit = self._consumer.commits.start_commits.get(partition)
+        return Ledger() if commit is None else parse_ledger(commit.metadata)
 
     def _has_handler(self, type_name: str) -> bool:
         return self._types is None or self._types.find_member(type_name) in self._subscription.functions

@@ -154,10 +154,11 @@ class Subscription:
         retry = self.options["retry"]
         if not isinstance(retry, Retry):
             raise TypeError(f"retry = {retry!r} is wrong: it is a Retry, as in Retry(attempts=3).")
-        if retry.attempts > USUAL_ATTEMPTS_MAX:
+        if retry.attempts > USUAL_ATTEMPTS_MAX and not retry.keep_order:
             raise ValueError(
-                f"A handler can have at most {USUAL_ATTEMPTS_MAX} attempts. Fix: wait for a server that is away with"
-                " Retry(outage_on=…), or let the handler send a job, which can have any number."
+                f"A handler can have at most {USUAL_ATTEMPTS_MAX} attempts, because each needs a retry topic. Fix: add"
+                " keep_order=True, so that the record waits in its place, or wait for a server that is away with"
+                " Retry(outage_on=…)."
             )
         if retry.keep_order and self.batch is not None:
             raise ValueError(

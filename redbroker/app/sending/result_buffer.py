@@ -3,7 +3,7 @@
     handler ─► Results of its record ─► ResultBuffer ─► commit: results and offsets together (consumer/transactions.py)
                   └── it fails: they are discarded, and the copy for the retry or dead-letter topic takes their place
 
-Results wait in memory until all earlier records of their partition are done. So a slow handler keeps no transaction
+Results wait in memory until a commit passes their record, or notes it as done. So a slow handler keeps no transaction
 open, and an aborted one is repeated without calling a handler again. If the process dies, neither results nor offsets
 are stored, and the next member handles the records again.
 
@@ -21,7 +21,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import hashlib
-import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
@@ -30,12 +29,14 @@ from redbroker.app.retries import History, read_rerun_id
 from redbroker.app.sending.delayed_job import DelayedJob
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.base.timeouts import wait_for_event
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.rejected_records import RejectedRecords
 from redbroker.client.errors import DeliveryError
 from redbroker.client.types import ConsumerRecord, OffsetAndMetadata, Sent
 from redbroker.engine.shares.delayed import ID_CHARACTERS
 from redbroker.machines import skipped_events
+from redbroker.machines.done_records import parse_done
 
 if TYPE_CHECKING:
     from redbroker.client.consumer.consumer import Consumer
@@ -51,6 +52,8 @@ OBJECTS_BYTES = 300
 RECORDS_AT_ONCE = 100
 """Records that a handler adds before other tasks run. Nothing else interrupts a loop that only sends."""
 JOBS_AT_ONCE = 100
+RECHECK_S = 1.0
+"""A wait for space looks again so often, because results stop counting when a record before them begins to wait."""
 SENT_TOO_LATE = (
     "The handler has ended, so this record cannot be stored in its transaction (exactly_once=True). Fix: await each"
     " task that sends before the handler returns, or start the task before the app handles records."
@@ -96,6 +99,7 @@ class Results:
         self.statuses: list[StoreStatus] = []
         self.job_ids: set[str] = set()
         """The ids of jobs, which cannot run before the transaction is committed."""
+        self.record_key: bytes | None = None
         self.source: Source | None = None
         self._source_bytes = 0
         self._closed_reason = ""
@@ -205,8 +209,10 @@ class ResultBuffer:
         self._stops: dict[TopicPartition, tuple[int, KafkaError]] = {}
         self._space_freed = asyncio.Event()
         self.finished = asyncio.Event()
-        self.get_committable_offsets: Callable[[], Mapping[TopicPartition, int] | None] | None = None
-        """If it returns offsets, `nbytes` leaves out the results from there on, and the executor limits them."""
+        self.was_ahead: Callable[[TopicPartition], bool] = lambda partition: False
+        """Returns whether records of a partition may have passed one that waited."""
+        self.is_held: Callable[[TopicPartition, int], bool] = lambda partition, offset: False
+        """Returns whether results cannot be stored while another record waits. `nbytes` leaves them out."""
 
     def begin(self, record: ConsumerRecord, origin: ConsumerRecord | History | None = None) -> Results:
         """Return new, empty results for an attempt at a record. Those of an earlier attempt are closed and discarded.
@@ -214,12 +220,18 @@ class ResultBuffer:
         `origin`: where the first attempt found the record, if this one is in a retry topic.
         """
         results_by_offset = self._results.setdefault(TopicPartition(record.topic, record.partition), {})
-        earlier_results = results_by_offset.get(record.offset)
-        if earlier_results is not None:
-            earlier_results.close()
+        if record.offset in results_by_offset:
+            self.discard(record)
         results = Results(self._encoder, self.identify(record, origin))
+        results.record_key = record.key
         results_by_offset[record.offset] = results
         return results
+
+    def discard(self, record: ConsumerRecord) -> None:
+        """Close and drop what an attempt at a record has sent."""
+        results_by_offset = self._results.get(TopicPartition(record.topic, record.partition), {})
+        if results := results_by_offset.pop(record.offset, None):
+            results.close()
 
     def identify(self, record: ConsumerRecord, origin: ConsumerRecord | History | None = None) -> str:
         """Return a string that identifies this group and a record. Pass `origin` if the record is in a retry topic.
@@ -240,27 +252,26 @@ class ResultBuffer:
         results_by_offset = self._results.get(TopicPartition(record.topic, record.partition), {})
         return results_by_offset.get(record.offset) or self.begin(record)
 
-    def measure_results(self, record: ConsumerRecord) -> int:
-        """Return the memory of the results of one record."""
-        results_by_offset = self._results.get(TopicPartition(record.topic, record.partition), {})
-        results = results_by_offset.get(record.offset)
-        return 0 if results is None else results.nbytes
+    def measure(self, partition: TopicPartition) -> tuple[int, int]:
+        """Return how many records of a partition have results here, and the memory of these."""
+        results_by_offset = self._results.get(partition, {})
+        return len(results_by_offset), sum(results.nbytes for results in results_by_offset.values())
 
     @property
     def nbytes(self) -> int:
-        """The memory of all results, or with `get_committable_offsets` of those that the next commit stores."""
-        end_offsets = None if self.get_committable_offsets is None else self.get_committable_offsets()
+        """The memory of all results, except those that wait for a failed record."""
         total = 0
         for partition, results_by_offset in self._results.items():
-            end_offset = math.inf if end_offsets is None else end_offsets.get(partition, 0)
-            total += sum(results.nbytes for offset, results in results_by_offset.items() if offset < end_offset)
+            for offset, results in results_by_offset.items():
+                if not self.is_held(partition, offset):
+                    total += results.nbytes
         return total
 
     async def wait_for_space(self) -> None:
         """Wait until the results need less than `buffer_bytes`."""
         while self.nbytes >= self._buffer_bytes:
             self._space_freed.clear()
-            await self._space_freed.wait()
+            await wait_for_event(self._space_freed, RECHECK_S)
 
     async def commit(self, offsets: Mapping[TopicPartition, OffsetAndMetadata], timeout_ms: float | None) -> None:
         """Commit offsets in one transaction with the results of all records before them.
@@ -309,10 +320,11 @@ class ResultBuffer:
         limited = dict(offsets)
         for partition, (stop_offset, _) in self._stops.items():
             commit = offsets.get(partition)
-            if commit is None or commit.offset <= stop_offset:
+            is_out_of_order = self.was_ahead(partition)
+            if commit is None or (commit.offset <= stop_offset and not is_out_of_order):
                 continue
-            # Its skipped events fit no other offset, so the last commit stays.
-            if skipped_events.MARK in commit.metadata:
+            # What it says of other records fits no other offset, so the last commit stays.
+            if is_out_of_order or skipped_events.MARK in commit.metadata:
                 del limited[partition]
             else:
                 limited[partition] = OffsetAndMetadata(stop_offset, leader_epoch=commit.leader_epoch)
@@ -337,11 +349,12 @@ class ResultBuffer:
                     self._stops[partition] = source.records[0].offset, error
 
     def _list_finished(self, offsets: Mapping[TopicPartition, OffsetAndMetadata]) -> list[Finished]:
-        """Return the results of all records before these offsets, in order."""
+        """Return the results of all records that these commits pass or note as done, in order."""
         finished: list[Finished] = []
         for partition, commit in offsets.items():
+            done = parse_done(commit.offset, commit.metadata)
             for offset, results in sorted(self._results.get(partition, {}).items()):
-                if offset < commit.offset:
+                if offset < commit.offset or (done is not None and done.contains(offset, results.record_key)):
                     finished.append((partition, offset, results))
         return finished
 

@@ -89,8 +89,8 @@ class Commits:
 
         For a caller that remembers offsets: its listener then forgets them, and reading starts at the stored commit.
         """
-        self.start_metadata: dict[TopicPartition, str] = {}
-        """The metadata of the commit at which reading has last started in each partition."""
+        self.start_commits: dict[TopicPartition, Committed] = {}
+        """The commit at which reading has last started in each partition."""
         self.lost: LostCommits | None = None
         """Notices lost commits, after `watch_for_losses`."""
         self.check_truncation: Callable[[PartitionState], Awaitable[None]] | None = None
@@ -247,7 +247,7 @@ class Commits:
         stored = await self._engine().offsets.fetch(self._group, partitions, stable=self._config.reads_committed)
         if self.lost is not None:
             await self.lost.check_start(stored)
-        self.start_metadata.update({partition: commit.metadata for partition, commit in stored.items()})
+        self.start_commits.update(stored)
         return stored
 
     def has_commit(self, partition: TopicPartition) -> bool:

@@ -21,7 +21,7 @@ from typing import Any, Literal
 import pytest
 
 from redbroker import BatchContext, Context, RedBroker, Retry
-from redbroker.app.handlers import ordered_executor
+from redbroker.app.handlers import backlog, read_limits
 from redbroker.app.handlers.batch_context import BatchRecord
 from redbroker.client.connection import Connection
 from redbroker.client.errors import SerializationError
@@ -377,8 +377,9 @@ async def test_the_promises_hold_while_handlers_take_time_and_processes_come_and
     program = Program.draw(seed, keep_order=keep_order)
     dice = Random(f"processes {seed}")
     is_interrupted = seed % 3 > 0
-    monkeypatch.setattr(ordered_executor, "AHEAD_RECORDS_MAX", dice.choice([5, 10_000]))
-    monkeypatch.setattr(ordered_executor, "HELD_BYTES_MAX", dice.choice([100, 10_000_000]))
+    monkeypatch.setattr(read_limits, "WAITING_RECORDS_MAX", 0)
+    monkeypatch.setattr(read_limits, "AHEAD_RECORDS_MAX", dice.choice([5, 10_000]))
+    monkeypatch.setattr(backlog, "HELD_BYTES_MAX", dice.choice([100, 10_000_000]))
 
     async def run_briefly(process: int) -> None:
         await asyncio.sleep(dice.uniform(0, 8))

@@ -12,7 +12,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from redbroker import Context, RedBroker, Retry
-from redbroker.app.handlers import ordered_executor
+from redbroker.app.handlers import read_limits
 from redbroker.app.handlers.commits import parse_metadata
 from redbroker.client.connection import Connection
 from redbroker.client.types import OffsetAndMetadata
@@ -154,9 +154,11 @@ async def test_a_stop_does_not_wait_for_the_backoff_and_the_next_process_keeps_t
     assert time.monotonic() - stop_began_s < 1
     assert await committed(connection, "bank") == {FIRST: 1}
     successor = Bank(valkey.url, failures=0, **options)
+    expected = ["bad", "third", "other"] if exactly_once else ["bad", "third"]  # no result of "other" was stored
     async with successor.app:
-        await until(lambda: len(successor.done) == 3)
-    assert successor.done == ["bad", "third", "other"]
+        await until(lambda: len(successor.done) == len(expected))
+        await asyncio.sleep(1)
+    assert successor.done == expected
     if exactly_once:
         async with reader(connection, "receipts", isolation_level="read_committed") as receipts:
             assert await values(receipts, 4) == [b"first", b"bad", b"third", b"other"]
@@ -173,7 +175,7 @@ async def test_a_rebalance_does_not_wait_for_the_backoff(valkey: Server) -> None
         async with second.app:
             await until(lambda: second.done, timeout_s=20)
             assert (first.health["held_back"], first.health["in_flight"]) == (1, 1)
-            assert first.health["reruns"]["interrupted"] == 1
+            assert first.health["reruns"]["interrupted"] == 0
 
 
 @pytest.mark.virtual_time
@@ -206,29 +208,30 @@ async def test_after_a_restart_the_app_is_unhealthy_while_the_record_is_retried(
         await bank.topic.send("bad", key="ann")
         await bank.topic.send("other", key="bob")
         await until(lambda: bank.calls.count(("bad", 2)) == 2, timeout_s=60)
-        assert bank.done == ["other", "other"]
+        assert bank.done == ["other"]
         assert not bank.app.health()["healthy"]
 
 
 @pytest.mark.virtual_time
-@pytest.mark.parametrize("what", ["records of other keys", "bytes of the key", "bytes of results"])
+@pytest.mark.parametrize("what", ["records of the key", "number of results", "bytes of results"])
 async def test_at_a_limit_only_that_partition_waits_and_a_warning_says_so(
     valkey: Server, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, what: str
 ) -> None:
-    if what == "records of other keys":
-        monkeypatch.setattr(ordered_executor, "AHEAD_RECORDS_MAX", 100)
+    if what == "bytes of results":
+        monkeypatch.setattr(read_limits, "RESULT_BYTES_MAX", 200_000)
     else:
-        monkeypatch.setattr(ordered_executor, "HELD_BYTES_MAX", 100_000)
+        monkeypatch.setattr(read_limits, "AHEAD_RECORDS_MAX", 80)
+        monkeypatch.setattr(read_limits, "WAITING_RECORDS_MAX", 80)
     bank = Bank(
         valkey.url,
         backoff_s=60,
         partitions=2,
         to="receipts",
-        exactly_once=what == "bytes of results",
+        exactly_once=what != "records of the key",
         max_poll_records=10,
         settings={"buffer_bytes": 2_000_000},
     )
-    key = "ann" if what == "bytes of the key" else "bob"
+    key = "ann" if what == "records of the key" else "bob"
     later_values = [f"{number:04}".ljust(1_000) for number in range(300)]
     async with bank.app:
         await bank.topic.send("bad", key="ann", partition=0)
@@ -239,7 +242,7 @@ async def test_at_a_limit_only_that_partition_waits_and_a_warning_says_so(
         await until(lambda: "elsewhere" in bank.done, timeout_s=5)
         await until(lambda: len(bank.done) == 302, timeout_s=60)
     assert [value for value in bank.done if value[0].isdigit()] == later_values
-    [warning] = [record for record in caplog.records if "limit of keep_order" in record.message]
+    [warning] = [record for record in caplog.records if "so do all new records" in record.message]
     assert warning.levelno == logging.WARNING
     assert warning.message.startswith("orders:0:0 waits")
 
@@ -320,7 +323,7 @@ async def test_a_backoff_may_begin_before_its_task_is_returned() -> None:
                 return
 
     def start_backoffs_eagerly(loop: asyncio.AbstractEventLoop, coroutine: Any, **options: Any) -> asyncio.Task[Any]:
-        if getattr(coroutine, "__name__", "") == "_continue_after":
+        if getattr(coroutine, "__name__", "") == "_update_when_due":
             early_starts.append(coroutine)
             coroutine = resume(coroutine, awaited=coroutine.send(None))
         return asyncio.Task(coroutine, loop=loop, **options)

@@ -7,28 +7,31 @@ import random
 from collections import defaultdict
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from redbroker.app.handlers.keyed_executor import KeyedExecutor, OffsetTracker
+from redbroker.app.calls.outage_watch import OutageWatch
+from redbroker.app.calls.probes import Probes
+from redbroker.app.handlers.executor import Executor
+from redbroker.app.handlers.partition_work import Limits
 from redbroker.base.types import TopicPartition
+from redbroker.client.clock import Clock
+from redbroker.client.types import ConsumerRecord
 from tests.support.waiting import until
 
 P0 = TopicPartition("orders", 0)
 P1 = TopicPartition("orders", 1)
 
 
-@given(st.permutations(range(0, 40, 2)))
-def test_the_committable_offset_follows_the_last_record_without_a_gap(order: list[int]) -> None:
-    tracker = OffsetTracker()
-    open_offsets = set(order)
-    for offset in sorted(order):
-        tracker.begin(offset)
-    for offset in order:
-        tracker.done(offset)
-        open_offsets.discard(offset)
-        finished = [each for each in range(0, 40, 2) if each < min(open_offsets, default=40)]
-        assert tracker.committable == (finished[-1] + 1 if finished else -1)
+def create_executor(handle, *, parallel, in_flight_max, concurrency=16, **options) -> Executor:
+    watch = OutageWatch("Group", Clock(), Probes())
+    limits = Limits(parallel, concurrency, in_flight_max)
+    return Executor(lambda records: handle(records[0].value), limits, watch=watch, clock=Clock(), **options)
+
+
+def submit(executor: Executor, partition: TopicPartition, offset: int, key: object, number: int) -> None:
+    if partition not in executor:
+        executor.add_partition(partition)
+    record = ConsumerRecord(*partition, offset=offset, timestamp_ms=0, key=None, value=number)
+    executor.submit(partition, key, record, offset + 1)
 
 
 async def settle() -> None:
@@ -68,9 +71,9 @@ async def test_keys_run_concurrently_and_each_key_in_order() -> None:
         seen[number % 7].append(number)
         running -= 1
 
-    executor = KeyedExecutor(handle, parallel=4, in_flight_max=16)
+    executor = create_executor(handle, parallel=4, in_flight_max=16)
     for number in range(500):
-        executor.submit(P0, number, number % 7, number)
+        submit(executor, P0, number, number % 7, number)
     await until(lambda: not executor.in_flight)
     assert all(numbers == sorted(numbers) for numbers in seen.values())
     assert sum(map(len, seen.values())) == 500
@@ -80,10 +83,10 @@ async def test_keys_run_concurrently_and_each_key_in_order() -> None:
 
 async def test_partitions_start_handlers_in_turn() -> None:
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=2, in_flight_max=20, concurrency=3)
+    executor = create_executor(handler, parallel=2, in_flight_max=20, concurrency=3)
     for number in range(4):
-        executor.submit(P0, number, number, number)
-        executor.submit(P1, number, number, 100 + number)
+        submit(executor, P0, number, number, number)
+        submit(executor, P1, number, number, 100 + number)
     await settle()
     assert handler.started == [0, 100, 1]
     await handler.finish(0)
@@ -94,9 +97,9 @@ async def test_partitions_start_handlers_in_turn() -> None:
 
 async def test_no_offset_after_an_unfinished_record_is_committable() -> None:
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=3, in_flight_max=3)
+    executor = create_executor(handler, parallel=3, in_flight_max=3)
     for number in range(3):
-        executor.submit(P0, number, number, number)
+        submit(executor, P0, number, number, number)
     await settle()
     await handler.finish(1)
     await handler.finish(2)
@@ -105,13 +108,13 @@ async def test_no_offset_after_an_unfinished_record_is_committable() -> None:
     assert executor.committable() == {P0: 3}
 
 
-async def test_records_up_to_sequential_to_run_one_at_a_time() -> None:
+async def test_records_up_to_the_last_lone_offset_run_one_at_a_time() -> None:
     handler = BlockingHandler()
-    executor = KeyedExecutor(
-        handler, parallel=3, in_flight_max=10, last_sequential_offset=lambda partition: 1 if partition == P0 else -1
+    executor = create_executor(
+        handler, parallel=3, in_flight_max=10, last_lone_offset=lambda partition: 1 if partition == P0 else -1
     )
     for number in range(5):
-        executor.submit(P0, number, number, number)
+        submit(executor, P0, number, number, number)
     await settle()
     assert handler.started == [0]
     await handler.finish(0)
@@ -123,27 +126,27 @@ async def test_records_up_to_sequential_to_run_one_at_a_time() -> None:
 
 async def test_a_partition_is_full_until_half_of_its_records_are_done() -> None:
     handler = BlockingHandler()
-    with_room = list[TopicPartition]()
-    executor = KeyedExecutor(handler, parallel=1, in_flight_max=4, on_room=with_room.append)
+    changes = list[TopicPartition]()
+    executor = create_executor(handler, parallel=1, in_flight_max=4, on_full_change=changes.append)
     for number in range(4):
         assert not executor.full_partitions
-        executor.submit(P0, number, "a", number)
-    executor.submit(P1, 0, "b", 4)
+        submit(executor, P0, number, "a", number)
+    submit(executor, P1, 0, "b", 4)
     assert executor.full_partitions == {P0}
     await settle()
     await handler.finish(0)
-    assert (executor.full_partitions, with_room) == ({P0}, [])
+    assert (executor.full_partitions, changes) == ({P0}, [P0])
     await handler.finish(1)
-    assert (executor.full_partitions, with_room) == (set(), [P0])
+    assert (executor.full_partitions, changes) == (set(), [P0, P0])
     await executor.close(0)
 
 
 async def test_remove_waits_for_running_handlers_and_drops_queued_records() -> None:
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=2, in_flight_max=10)
+    executor = create_executor(handler, parallel=2, in_flight_max=10)
     for number in range(3):
-        executor.submit(P0, number, "key", number)
-    executor.submit(P1, 0, "other", 100)
+        submit(executor, P0, number, "key", number)
+    submit(executor, P1, 0, "other", 100)
     await settle()
     assert handler.started == [0, 100]
     removing = asyncio.create_task(executor.remove([P0], 10))
@@ -153,7 +156,7 @@ async def test_remove_waits_for_running_handlers_and_drops_queued_records() -> N
     await settle()
     assert handler.started == [0, 100]
     assert executor.in_flight == 1
-    executor.submit(P0, 1, "key", 1)  # the partition is assigned again
+    submit(executor, P0, 1, "key", 1)  # the partition is assigned again
     await settle()
     assert handler.started == [0, 100, 1]
     await executor.close(0)
@@ -162,9 +165,9 @@ async def test_remove_waits_for_running_handlers_and_drops_queued_records() -> N
 async def test_remove_runs_queued_records_before_the_last_started_one() -> None:
     """Otherwise the records that are done after them could not be committed."""
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=2, in_flight_max=10)
+    executor = create_executor(handler, parallel=2, in_flight_max=10)
     for number, key in enumerate(("slow", "slow", "other", "slow")):
-        executor.submit(P0, number, key, number)
+        submit(executor, P0, number, key, number)
     await settle()
     await handler.finish(2)
     assert handler.started == [0, 2]
@@ -179,9 +182,9 @@ async def test_remove_runs_queued_records_before_the_last_started_one() -> None:
 
 async def test_remove_without_drain_time_starts_no_handler() -> None:
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=2, in_flight_max=10)
+    executor = create_executor(handler, parallel=2, in_flight_max=10)
     for number, key in enumerate(("slow", "slow", "other")):
-        executor.submit(P0, number, key, number)
+        submit(executor, P0, number, key, number)
     await settle()
     await executor.remove([P0], 0)
     await settle()
@@ -191,9 +194,9 @@ async def test_remove_without_drain_time_starts_no_handler() -> None:
 
 async def test_remove_cancels_handlers_after_drain_s() -> None:
     handler = BlockingHandler()
-    executor = KeyedExecutor(handler, parallel=2, in_flight_max=10)
-    executor.submit(P0, 5, "a", 5)
-    executor.submit(P0, 6, "b", 6)
+    executor = create_executor(handler, parallel=2, in_flight_max=10)
+    submit(executor, P0, 5, "a", 5)
+    submit(executor, P0, 6, "b", 6)
     await settle()
     await handler.finish(6)
     assert await executor.remove([P0], 0.01) == {}
@@ -206,25 +209,25 @@ async def test_an_exception_stops_the_executor_and_its_record_is_not_committable
         if number == 1:
             raise ValueError("one")
 
-    executor = KeyedExecutor(handle, parallel=1, in_flight_max=10)
+    executor = create_executor(handle, parallel=1, in_flight_max=10)
     for number in range(3):
-        executor.submit(P0, number, "key", number)
+        submit(executor, P0, number, "key", number)
     with pytest.raises(ValueError, match="one"):
         await executor.wait_for_failure()
     with pytest.raises(ValueError, match="one"):
-        executor.submit(P0, 3, "key", 3)
+        submit(executor, P0, 3, "key", 3)
     assert await executor.close(0) == {P0: 1}
 
 
 async def test_oldest_s_is_the_running_time_of_the_oldest_handler() -> None:
     handler = BlockingHandler()
     now_s = 100.0
-    executor = KeyedExecutor(handler, parallel=2, in_flight_max=10, now_s=lambda: now_s)
+    executor = create_executor(handler, parallel=2, in_flight_max=10, now_s=lambda: now_s)
     assert executor.oldest_s == 0
-    executor.submit(P0, 1, "a", 1)
-    executor.submit(P0, 2, "a", 2)  # queued, so its time does not count
+    submit(executor, P0, 1, "a", 1)
+    submit(executor, P0, 2, "a", 2)  # queued, so its time does not count
     now_s = 103.0
-    executor.submit(P0, 3, "b", 3)
+    submit(executor, P0, 3, "b", 3)
     await settle()
     assert executor.oldest_s == 3
     now_s = 105.0
@@ -234,9 +237,3 @@ async def test_oldest_s_is_the_running_time_of_the_oldest_handler() -> None:
     assert executor.oldest_s == 0  # the second record has just started
     await executor.close(0)
     assert executor.oldest_s == 0
-
-
-@pytest.mark.parametrize(("parallel", "most"), [(0, 1), (2, 1)])
-def test_invalid_limits_are_rejected(parallel: int, most: int) -> None:
-    with pytest.raises(ValueError, match="parallel"):
-        KeyedExecutor(BlockingHandler(), parallel=parallel, in_flight_max=most)

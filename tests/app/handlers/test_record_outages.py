@@ -151,7 +151,7 @@ async def test_records_wait_in_order_and_use_no_attempt(
         assert shop.app.health()["healthy"]
         assert not shop.app.health()["progressing"]
         assert shop.health["outage"]["seconds"] == pytest.approx(90, abs=5)
-        assert "the bank does not answer (test_outage_waits.py:" in shop.health["outage"]["reason"]
+        assert "the bank does not answer (test_record_outages.py:" in shop.health["outage"]["reason"]
         shop.is_away = False
         await until(lambda: shop.charged, timeout_s=5)
         await until(lambda: len(shop.charged) == 120)
@@ -380,7 +380,7 @@ async def test_the_success_of_another_function_proves_nothing(valkey: Server, pa
             await events.send(Viewed(), key=str(number))
             await asyncio.sleep(1)
         await until(lambda: len(done) == 11)
-    assert done.index("paid") == (0 if parallel == 1 else 10)
+    assert done.index("paid") == 10
 
 
 async def test_the_metrics_show_an_outage(valkey: Server) -> None:

@@ -1,0 +1,234 @@
+"""What the executor knows of one partition: which call may start, and what the end of a call means for its records."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from redbroker.app.calls.outage_watch import OutageWatch, Verdict
+from redbroker.app.handlers.backlog import NO_OFFSET, Backlog, Item
+from redbroker.app.handlers.waiting_keys import Streak, Wait, WaitingKeys
+from redbroker.base.types import TopicPartition
+from redbroker.client.clock import Clock
+from redbroker.client.types import ConsumerRecord
+
+
+class Failure(NamedTuple):
+    """`record` must wait in front of its key, with so many `attempts` used: for `delay_s` if the last has counted."""
+
+    record: ConsumerRecord
+    verdict: Verdict
+    reason: str
+    attempts: int
+    delay_s: float = 0.0
+
+
+class NotDone(BaseException):
+    """Ends a call that leaves records to do: those of `failures`, and `others`, which need not wait.
+
+    Like a cancellation, it is no `Exception`: spans do not report it, and the delivery of a record does not count.
+    """
+
+    def __init__(self, failures: Sequence[Failure], others: Sequence[ConsumerRecord] = ()) -> None:
+        super().__init__()
+        self.failures = failures
+        self.others = list(others)
+
+    @property
+    def offsets(self) -> set[int]:
+        return {failure.record.offset for failure in self.failures} | {record.offset for record in self.others}
+
+
+class Limits(NamedTuple):
+    """How the calls of a subscription are made.
+
+    parallel          calls that run at once in a partition
+    concurrency       calls that run at once in all partitions
+    in_flight_max     records at which a partition is full, without those of waiting keys
+    batch             the most records in a call
+    batch_wait_ms     how long the oldest record waits for a full batch
+    batch_has_gaps    whether records that wait may lie between those of a batch, so that a commit can end within it
+    """
+
+    parallel: int
+    concurrency: int
+    in_flight_max: int
+    batch: int = 1
+    batch_wait_ms: int = 0
+    batch_has_gaps: bool = True
+
+
+class PartitionWork:
+    """Records up to `last_lone_offset` run alone, because an earlier member may have died of one of them."""
+
+    def __init__(
+        self,
+        partition: TopicPartition,
+        limits: Limits,
+        *,
+        watch: OutageWatch,
+        shared_streak: Streak,
+        clock: Clock,
+        last_lone_offset: int,
+    ) -> None:
+        self.partition = partition
+        self.backlog = Backlog(is_parallel=limits.parallel > 1)
+        self.waiting = WaitingKeys(self.backlog, shared_streak, limits.parallel)
+        self._limits = limits
+        self._watch = watch
+        self._shared_streak = shared_streak
+        self._clock = clock
+        self._last_lone_offset = last_lone_offset
+        self._batch_size = limits.batch
+        self._call_count = 0
+        self._calls_max = limits.parallel
+        self._last_started_offset = NO_OFFSET
+        self._last_startable_offset = math.inf
+        self.is_scheduled = False
+        self.is_removed = False
+        self.is_limited = False
+        """Whether it must not be read, because too much depends on its waiting records."""
+
+    @property
+    def free_count(self) -> int:
+        """The number of records that are not done, and not in the line of a held key."""
+        return len(self.backlog.unfinished) - self.backlog.held_count
+
+    def is_full(self, *, was_full: bool) -> bool:
+        """Return whether the partition must not be read now. Single records wait until half of them are done."""
+        if self.is_limited:
+            return True
+        if was_full and self._limits.batch == 1:
+            has_enough = self.free_count > self._limits.in_flight_max // 2
+        else:
+            has_enough = self.free_count >= self._limits.in_flight_max
+        return has_enough and not self.waiting.is_throttled  # else only newer records may succeed
+
+    def choose(self) -> Item | None:
+        """Return the first record of the call that may start now, or None."""
+        item = self._find_next()
+        if item is not None and self._limits.batch_wait_ms and self._compute_batch_due_ms(item) > self.now_ms():
+            return None
+        return item
+
+    def compute_due_ms(self) -> int | None:
+        """Return when time alone can let another call start, on the clock of `now_ms`."""
+        if self.is_removed:
+            return None
+        due_ms = self.waiting.due_ms
+        if self._limits.batch > 1 and not self.is_scheduled and (item := self._find_next()):
+            batch_due_ms = self._compute_batch_due_ms(item)
+            return batch_due_ms if due_ms is None else min(due_ms, batch_due_ms)
+        return due_ms
+
+    def begin_call(self, first: Item) -> list[Item]:
+        """Take the records of the call that begins with the result of `choose`."""
+        if self._batch_size == 1 or self._is_unbatched(first):
+            self.backlog.take(first)
+            items = [first]
+        else:
+            items = self.backlog.take_batch(self._batch_size, has_gaps=self._limits.batch_has_gaps)
+        if self.backlog.has_held:
+            for item in items:
+                self.waiting.note_start(item)
+        self._call_count += 1
+        self._calls_max = 1 if first.offset <= self._last_lone_offset else self._limits.parallel
+        self._last_started_offset = max(self._last_started_offset, first.offset)
+        return items
+
+    def end_call(self, items: list[Item], began_s: float, not_done: NotDone | None = None) -> list[Item]:
+        """Let further calls start, and return those of a call's records that need no other one."""
+        self.free_slot(items)
+        if self._batch_size < self._limits.batch:
+            self._batch_size = min(2 * self._batch_size, self._limits.batch)
+        if not_done is None and not (self._watch.failed_keys or self.backlog.has_held):
+            self._shared_streak.count = 0
+            return items
+        duration_ms = math.ceil((self._clock.now_s() - began_s) * 1000)
+        was_held = items[0].key in self.backlog.held_keys
+        done_items = self._sort_out(items, not_done or NotDone(()), duration_ms)
+        if was_held and self._has_failed(items[0]):
+            self.waiting.yield_until(self.now_ms() + duration_ms)
+        for item in done_items:
+            if not self._has_failed(item):
+                self._watch.forget((self.partition, item.key))
+        return done_items
+
+    def free_slot(self, items: list[Item]) -> None:
+        """Let further calls start, whatever has become of the records of this one."""
+        self._call_count -= 1
+        self.backlog.unlock(items[0].key)
+
+    def stop(self, *, drains: bool) -> None:
+        """Start no more calls. If it `drains`, records before the last started one still run, for the commit."""
+        self.is_removed = True
+        self._last_startable_offset = self._last_started_offset if drains else NO_OFFSET
+
+    def now_ms(self) -> int:
+        return round(self._clock.now_s() * 1000)
+
+    # --- inside --------------------------------------------------------------------------------------------------
+
+    def _find_next(self) -> Item | None:
+        if self._call_count >= self._calls_max:
+            return None
+        backlog = self.backlog
+        if not backlog.has_held:
+            item = backlog.ready[0] if backlog.ready else None
+        elif self.is_removed:  # the commit notes what is done
+            return None
+        else:
+            item = self.waiting.choose(self.now_ms())
+        if item is None or item.offset > self._last_startable_offset:
+            return None
+        return None if self._call_count and item.offset <= self._last_lone_offset else item
+
+    def _is_unbatched(self, item: Item) -> bool:
+        is_in_turn = self.backlog.ready[:1] == [item]
+        return item.offset <= self._last_lone_offset or not is_in_turn or self.waiting.is_throttled
+
+    def _compute_batch_due_ms(self, item: Item) -> int:
+        """Return when the batch that begins with this record has waited long enough for more."""
+        was_started = item.offset <= self._last_started_offset
+        if self.free_count >= self._batch_size or was_started or self._is_unbatched(item):
+            return 0
+        return round(item.arrived_s * 1000) + self._limits.batch_wait_ms
+
+    def _has_failed(self, item: Item) -> bool:
+        return item.key in self.backlog.held_keys
+
+    def _sort_out(self, items: list[Item], not_done: NotDone, duration_ms: int) -> list[Item]:
+        """Put back the records that are not done, let the keys of failed ones wait, and return the other records."""
+        failures = {failure.record.offset: failure for failure in not_done.failures}
+        left_offsets = not_done.offsets
+        done_items = [item for item in items if item.offset not in left_offsets]
+        left_items = [item for item in items if item.offset in left_offsets]
+        for item in left_items:
+            self.backlog.put_back(item)
+            self._batch_size = 1  # so that a record which is at fault soon fails alone
+        for item in done_items:
+            self.waiting.note_done(item, is_at_fault=self._watch.is_at_fault((self.partition, item.key)))
+        for item in left_items:
+            if failure := failures.get(item.offset):
+                item.record = failure.record
+                self.waiting.note_failure(item, self._build_wait(failure), duration_ms)
+                if failure.verdict is Verdict.SUSPECT:
+                    self._wake_if_answered(item)
+        self.waiting.note_end(items)
+        return done_items
+
+    def _wake_if_answered(self, item: Item) -> None:
+        """Make up for an `OutageWatch.on_due` that came between the verdict on a record and the end of its call."""
+        if self._watch.is_answered((self.partition, item.key)):
+            self.waiting.wake(item.key, is_cleared=False)
+
+    def _build_wait(self, failure: Failure) -> Wait:
+        return Wait(
+            offset=failure.record.offset,
+            verdict=failure.verdict,
+            reason=failure.reason,
+            attempts=failure.attempts,
+            since_ms=self._clock.now_ms(),
+            due_ms=self.now_ms() + round(failure.delay_s * 1000),
+        )

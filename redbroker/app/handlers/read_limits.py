@@ -1,0 +1,70 @@
+"""Decides how far a partition is read past a record that waits. At a limit, its other keys wait, too."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from typing import TYPE_CHECKING
+
+from redbroker.base.earlier_names import get_earlier_logger_name
+from redbroker.base.folded_log import Reminders
+from redbroker.base.types import TopicPartition, format_record_position
+
+if TYPE_CHECKING:
+    from redbroker.app.handlers.backlog import Backlog
+    from redbroker.app.handlers.done_notes import DoneNotes
+    from redbroker.app.handlers.skipped_events import SkippedEvents
+    from redbroker.app.sending.result_buffer import ResultBuffer
+
+log = logging.getLogger(get_earlier_logger_name("redbroker.app.handlers.runner"))
+
+WAITING_RECORDS_MAX = 150_000
+"""For all partitions of a subscription together."""
+AHEAD_RECORDS_MAX = 10_000
+"""So many records may wait in each partition in any case. So many can keep results that are not stored yet."""
+RESULT_BYTES_MAX = 8 * 1024 * 1024
+LIMIT_REACHED = "%s waits, and so do all new records of its partition in group %r, because %s."
+
+
+class ReadLimits:
+    """The limits of one subscription."""
+
+    def __init__(
+        self, group: str, notes: DoneNotes, skipped_events: SkippedEvents, buffer: ResultBuffer | None
+    ) -> None:
+        self._group = group
+        self._notes = notes
+        self._skipped_events = skipped_events
+        self._buffer = buffer
+        self._reminders = Reminders(log)
+        self.reached: set[TopicPartition] = set()
+        """The partitions that must not be read."""
+
+    def update(self, backlogs: Mapping[TopicPartition, Backlog]) -> None:
+        """Set `reached`, from the backlogs in which keys have waited, and warn of each partition that is new there."""
+        counts = {
+            partition: len(backlog.unfinished) + self._skipped_events.count_skips(partition)
+            for partition, backlog in backlogs.items()
+        }
+        total_count = sum(counts.values())
+        reached = set()
+        for partition, backlog in backlogs.items():
+            reason = self._find_reason(partition, counts[partition], total_count)
+            if reason is None:
+                continue
+            reached.add(partition)
+            if partition not in self.reached and backlog.held_keys:
+                position = format_record_position(*partition, backlog.unfinished[0])
+                self._reminders.add(partition, logging.WARNING, LIMIT_REACHED, position, self._group, reason)
+        self.reached = reached
+
+    def _find_reason(self, partition: TopicPartition, count: int, total_count: int) -> str | None:
+        if total_count >= WAITING_RECORDS_MAX and count >= AHEAD_RECORDS_MAX:
+            return f"{WAITING_RECORDS_MAX:,} records wait in this process"
+        if self._notes.is_full(partition):
+            return "so many keys wait that a commit cannot note what is done"
+        if self._buffer is not None and not self._notes.is_writing(partition):
+            record_count, nbytes = self._buffer.measure(partition)
+            if record_count >= AHEAD_RECORDS_MAX or nbytes >= RESULT_BYTES_MAX:
+                return "too many results of exactly_once wait for it"
+        return None

@@ -1,0 +1,104 @@
+"""Reads records again that have waited without their value, because there was no room for it in memory."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Iterable
+from typing import TYPE_CHECKING, NamedTuple
+
+from redbroker.app.retries import HEADER_PREFIX
+from redbroker.base.folded_log import Reminders
+from redbroker.base.types import TopicPartition, format_record_position
+from redbroker.client.consumer.consumer import Consumer
+from redbroker.client.errors import BrokenBatchError
+from redbroker.client.types import ConsumerRecord
+
+if TYPE_CHECKING:
+    from redbroker.client.connection import Connection
+
+log = logging.getLogger("redbroker.client.app.processor")
+
+LEFT_IN_LOG = object()
+"""Takes the place of the value."""
+CHUNK_BYTES = 256 * 1024
+CHUNKS_MAX = 8
+"""So many are kept for each partition, because its keys continue at different offsets."""
+DELETED = "%s was deleted while it waited, so group %r has not handled it. Fix: raise the retention of the topic."
+
+
+class Chunk(NamedTuple):
+    """All records that a partition has at `offsets`."""
+
+    offsets: range
+    records: dict[int, ConsumerRecord]
+
+
+def leave_in_log(record: ConsumerRecord) -> ConsumerRecord:
+    """Return a record without what can be read again. The headers of a failure stay: this process may have set them."""
+    if isinstance(record.value, BrokenBatchError):
+        return record
+    has_failed = any(name == HEADER_PREFIX + "group" for name, _ in record.headers)
+    return record._replace(value=LEFT_IN_LOG, headers=record.headers if has_failed else ())
+
+
+class RecordLoader:
+    """Undoes `leave_in_log` for the records of one subscription."""
+
+    def __init__(self, connection: Connection, group: str) -> None:
+        self._connection = connection
+        self._group = group
+        self._chunks: dict[TopicPartition, deque[Chunk]] = {}
+        self._reminders = Reminders(log)
+
+    async def load(self, records: list[ConsumerRecord]) -> list[ConsumerRecord]:
+        """Return these records whole, without those that the log no longer has. Waits while Redis is away."""
+        loaded = []
+        for record in records:
+            if record.value is not LEFT_IN_LOG:
+                loaded.append(record)
+            elif stored := await self._find(record):
+                loaded.append(record._replace(value=stored.value, headers=record.headers or stored.headers))
+            else:
+                self._report_missing(record)
+        return loaded
+
+    def keep_only(self, partitions: Iterable[TopicPartition]) -> None:
+        """Free what was read of all other partitions."""
+        for partition in self._chunks.keys() - set(partitions):
+            del self._chunks[partition]
+
+    async def _find(self, record: ConsumerRecord) -> ConsumerRecord | None:
+        partition = TopicPartition(record.topic, record.partition)
+        chunks = self._chunks.setdefault(partition, deque(maxlen=CHUNKS_MAX))
+        chunk = next((chunk for chunk in chunks if record.offset in chunk.offsets), None)
+        if chunk is None:
+            chunk = await self._read(partition, record.offset)
+            chunks.appendleft(chunk)
+        stored = chunk.records.get(record.offset)
+        # After a failover, another record can have this offset. The subscription notices that, and reads it in order.
+        return stored if stored is not None and stored.leader_epoch == record.leader_epoch else None
+
+    async def _read(self, partition: TopicPartition, offset: int) -> Chunk:
+        """Read some records from `offset` on."""
+        consumer = Consumer(
+            storage=self._connection,
+            auto_offset_reset="earliest",
+            isolation_level="read_uncommitted",  # the subscription has chosen the records already
+            max_partition_fetch_bytes=CHUNK_BYTES,
+        )
+        async with consumer:
+            consumer.assign([partition])
+            await consumer.seek(partition, offset)
+            records = await consumer.getchunk()
+            while not (records or consumer.at_end(partition)):
+                records = await consumer.getchunk()
+            end_offset = max(consumer.polled_to(partition), offset + 1)
+            return Chunk(range(offset, end_offset), {record.offset: record for record in records})
+
+    def _report_missing(self, record: ConsumerRecord) -> None:
+        """Warn of a record that is gone, unless a newer one with its key has replaced it."""
+        topic = self._connection.engine.topics.get(record.topic)
+        if topic is None or topic.deleting:
+            position = format_record_position(record.topic, record.partition, record.offset)
+            self._reminders.add(record.topic, logging.WARNING, DELETED, position, self._group)
