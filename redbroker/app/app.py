@@ -88,7 +88,7 @@ class RedBroker(StreamSources, EarlierAttributes):
     - `key_prefix`: the prefix of all Redis keys. Apps that share topics need the same one. Default: "rb"
     - `storage_password_file`: the file with the Redis password
     - `storage_tls_ca_file`: the file with the CA certificates for `rediss://`
-    - `storage_start_ms`: how long the start waits for Redis. Default: "1m", but an app with an outbox does not wait
+    - `storage_start_ms`: how long the start waits for Redis. Default: "1m". Web servers and outboxes do not wait
     - `schema_registry_url`: the schema registry, for topics with a schema
 
     docs/reference/sdk-settings.md lists the other keywords by subject. An unknown or invalid one raises
@@ -549,15 +549,15 @@ class RedBroker(StreamSources, EarlierAttributes):
 
         web = FastAPI(lifespan=app.lifespan)
 
-        If the app has an outbox and Redis is away, the block begins without Redis, and the app's work begins later.
+        If Redis is away, the block begins without it, and the app's work begins later.
 
         Within `app.test()`, it does nothing, because the app runs already. Otherwise a second start raises
         RuntimeError.
         """
         running = contextlib.nullcontext() if self._host.under_test else self
-        async with running:
-            self._host.instance.is_lifespan = True
-            yield
+        with self._host.in_lifespan():
+            async with running:
+                yield
 
     @contextlib.asynccontextmanager
     async def sending(self, _: Any = None) -> AsyncIterator[None]:
@@ -565,13 +565,15 @@ class RedBroker(StreamSources, EarlierAttributes):
 
         web = FastAPI(lifespan=app.sending)
 
+        If Redis is away, a web server starts without it, and its sends wait.
+
         Within `app.test()`, it does nothing, because the app runs already. Otherwise a second start raises
         RuntimeError.
         """
         running = contextlib.nullcontext() if self._host.under_test else self._host.only_sending()
-        async with running:
-            self._host.instance.is_lifespan = _ is not None
-            yield
+        with contextlib.nullcontext() if _ is None else self._host.in_lifespan():
+            async with running:
+                yield
 
     def health(self) -> dict[str, Any]:
         """Return the state of the app for a probe, as a dictionary. It sends no request.
@@ -579,7 +581,7 @@ class RedBroker(StreamSources, EarlierAttributes):
         healthy        whether the app runs, no part has failed or is stuck, and no stream has its commits rejected
         progressing    whether the app runs, and no part of it has failed, waits, or has `stalls` or an `outage`
         failure        the message of the error that has stopped a part of the app, or None
-        waiting        the `seconds` and the `reason` while an app with an outbox runs but has not connected, or None
+        waiting        the `seconds` and the `reason` while the app runs but has not connected, or None
         sending        the `stalls` of the records that the app sends
         subscriptions  a dictionary for each subscription, with its state, lag, counts, `stalls` and `reruns`. While
                        records wait for an outage, `outage` has its `since_ms`, `seconds` and `reason`, and the number

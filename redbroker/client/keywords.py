@@ -38,8 +38,8 @@ class ConnectionSettings(ClientSettings, total=False):
     storage_timeout_ms: int | Span
     """Timeout of a Redis call. If one of several masters hangs, reads from the others wait a tenth of this, once."""
     storage_start_ms: int | Span
-    """How long a worker or an app waits for Redis when it starts. The log shows the reason. Unless you set this, an app
-    with an outbox starts without Redis, and waits for it without a limit."""
+    """How long a worker or an app waits for Redis when it starts. The log shows the reason. Unless you set this, a web
+    server or an app with an outbox starts without Redis, and waits for it without a limit."""
     storage_tls_ca_file: Path | str | None
     """File with the CA certificates for rediss://."""
     storage_tls_cert_file: Path | str | None
@@ -317,8 +317,8 @@ class MainSettings(TypedDict, total=False):
     storage_tls_ca_file: Path | str | None
     """File with the CA certificates for rediss://."""
     storage_start_ms: int | Span
-    """How long a worker or an app waits for Redis when it starts. The log shows the reason. Unless you set this, an app
-    with an outbox starts without Redis, and waits for it without a limit."""
+    """How long a worker or an app waits for Redis when it starts. The log shows the reason. Unless you set this, a web
+    server or an app with an outbox starts without Redis, and waits for it without a limit."""
     schema_registry_url: str | None
     """Confluent-compatible schema registry: http(s)://[USER:PASSWORD@]HOST:PORT, or several of its URLs with commas
     between them. Apps need it for topics with a schema. With it, the console, `consume` and `dlq show` decode such

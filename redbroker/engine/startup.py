@@ -6,15 +6,14 @@ import asyncio
 import contextlib
 import logging
 import math
-import time
 from collections.abc import Awaitable, Callable
 from importlib import import_module
 from typing import TYPE_CHECKING, TypeVar
 
 from redbroker.base import anyio_scopes
-from redbroker.base.backoff import Backoff
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.late_module import import_late
+from redbroker.engine.health.outage import Outage
 from redbroker.engine.storage_url import embedded_directory, is_embedded, is_kafka
 from redbroker.settings.config import SettingsError
 
@@ -27,11 +26,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 RETRY_S = 2.0
-REMINDER_S = 30.0
-REMINDER_S_MAX = 600.0
 T = TypeVar("T")
-OnOutage = Callable[[KafkaError | None], None]
-"""Is called after each attempt: with its error if the storage is away, and otherwise with None."""
 
 
 def preload(settings: Settings) -> None:
@@ -100,18 +95,22 @@ def is_temporary(error: BaseException) -> bool:
     return isinstance(error, KafkaError) and (error.retriable or error.code is ErrorCode.BROKER_NOT_AVAILABLE)
 
 
-async def wait_for_storage(
-    settings: Settings, attempt: Callable[[], Awaitable[T]], on_outage: OnOutage | None = None
-) -> T:
+def is_outage(error: BaseException) -> bool:
+    """Return whether an error says that the storage cannot serve now. A missing topic does not."""
+    is_topic_missing = isinstance(error, KafkaError) and error.code is ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
+    return is_temporary(error) and not is_topic_missing
+
+
+async def wait_for_storage(settings: Settings, attempt: Callable[[], Awaitable[T]], outage: Outage | None = None) -> T:
     """Call `attempt` and return its result. After a temporary error, retry for up to `storage_start_ms`.
 
     Redis may not be ready yet, because containers start in any order, or because a failover is under way. With the
     embedded server there is no retry: this process starts that server itself, so waiting would not help.
 
-    With `on_outage`, an outage is waited for without a limit. A topic that another team must create is no outage.
+    With `outage`, an outage is noted there, and waited for without a limit. A topic that another team must create is
+    no outage.
     """
-    wait_log = WaitLog()
-    deadline_s = None  # set after the first attempt, so that the time for its imports does not count
+    limited_wait = Outage()
     while True:
         try:
             result = await attempt()
@@ -119,47 +118,27 @@ async def wait_for_storage(
         except KafkaError as error:
             if is_embedded(settings.storage_url) or not is_temporary(error):
                 raise
-            is_outage = error.code is not ErrorCode.UNKNOWN_TOPIC_OR_PARTITION
-            if on_outage is not None:
-                on_outage(error if is_outage else None)
-            if on_outage is not None and is_outage:
-                deadline_s = None
+            if outage is not None and is_outage(error):
+                limited_wait.end()
                 left_s = math.inf
+                if outage.note_failure(error):
+                    log.warning("Waiting for the storage, while the program goes on: %s", error.message)
             else:
-                deadline_s = deadline_s or time.monotonic() + settings.storage_start_ms / 1000
-                left_s = deadline_s - time.monotonic()
-            if left_s <= 0:
-                raise
-            wait_log.note_failure(error, left_s)
+                _end_wait(outage)
+                left_s = settings.storage_start_ms / 1000 - limited_wait.seconds
+                if left_s <= 0:
+                    raise
+                has_new_reason = limited_wait.error is not None and is_outage(limited_wait.error) != is_outage(error)
+                if limited_wait.note_failure(error) or has_new_reason:
+                    log.warning("Waiting up to %.0f s more (storage_start_ms): %s", left_s, error.message)
         await asyncio.sleep(min(RETRY_S, left_s))
-    if on_outage is not None:
-        on_outage(None)
-    wait_log.note_success()
+    _end_wait(outage)
+    _end_wait(limited_wait)
     return result
 
 
-class WaitLog:
-    """Logs a wait for the storage: its first failure, a failure of another kind, ever rarer reminders, and its end."""
-
-    def __init__(self) -> None:
-        self._began_s = time.monotonic()
-        self._logged_codes: set[ErrorCode] = set()
-        self._reminders = Backoff(REMINDER_S, REMINDER_S_MAX, jitter=(1.0, 1.0))
-        self._reminder_due_s = 0.0
-
-    def note_failure(self, error: KafkaError, left_s: float) -> None:
-        """Log that the wait continues for up to `left_s`, unless that was said lately."""
-        now_s = time.monotonic()
-        if error.code in self._logged_codes and now_s < self._reminder_due_s:
-            return
-        self._logged_codes.add(error.code)
-        self._reminder_due_s = now_s + self._reminders.next_delay_s()
-        if left_s == math.inf:
-            log.warning("Waiting for the storage, while events stay in the outbox: %s", error.message)
-        else:
-            log.warning("Waiting up to %.0f s more (storage_start_ms): %s", left_s, error.message)
-
-    def note_success(self) -> None:
-        """Log the end of the wait, if there was one."""
-        if self._logged_codes:
-            log.info("The wait for the storage has ended after %.0f s.", time.monotonic() - self._began_s)
+def _end_wait(outage: Outage | None) -> None:
+    """Log the end of a wait, if there was one."""
+    if outage is not None and outage.was_reported:
+        log.info("The wait for the storage has ended after %.0f s.", outage.seconds)
+        outage.end()

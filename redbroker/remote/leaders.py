@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
-from redbroker.remote.outage import Outage
+from redbroker.remote.outage import OutageLog
 from redbroker.remote.remedies import Remedy, choose_remedy
 from redbroker.security.permissions import Permission
 
@@ -126,7 +126,7 @@ class Leaders:
         self.topics = topics
         self._worked_s = -math.inf  # when a leader has served a request last
         self._failed_s = -math.inf  # when one could not
-        self._outage = Outage("No leader has served a request")
+        self._outage = OutageLog("No leader has served a request")
 
     @property
     def is_working(self) -> bool:

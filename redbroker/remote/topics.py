@@ -23,7 +23,7 @@ from redbroker.base.types import split_into_chunks
 from redbroker.base.units import format_count
 from redbroker.engine.metadata.topic import HIDDEN_CONFIGS, Topic, check_name
 from redbroker.remote.brokers import INT32_MAX, parse_error
-from redbroker.remote.outage import Outage
+from redbroker.remote.outage import OutageLog
 from redbroker.remote.remedies import is_temporary
 from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.types import ConfigSource
@@ -181,7 +181,7 @@ class RemoteTopics:
 
     async def run(self) -> None:
         """Read the topics every `metadata_refresh_ms` and after `changed`, until cancelled. Logs an outage."""
-        outage = Outage("No broker has responded")
+        outage = OutageLog("No broker has responded")
         backoff = Backoff(GAP_S, GAP_S_MAX)
 
         async def wait() -> None:

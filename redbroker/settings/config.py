@@ -174,7 +174,7 @@ class Settings(ClusterRules, InnerLimits):
         NotGivenNumber(60_000),
         ge=0,
         description="How long a worker or an app waits for Redis when it starts. The log shows the reason. Unless you"
-        " set this, an app with an outbox starts without Redis, and waits for it without a limit.",
+        " set this, a web server or an app with an outbox starts without Redis, and waits for it without a limit.",
     )
     storage_tls_ca_file: Path | None = field(None, description="File with the CA certificates for rediss://.")
     storage_tls_cert_file: Path | None = field(None, description="File with the client certificate for rediss://.")

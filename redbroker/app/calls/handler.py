@@ -29,7 +29,8 @@ from redbroker.app.calls.hooks import Hook, enter_hooks, enter_sync_hooks
 from redbroker.app.calls.permit import START_PERMIT, wait_for_fresh_permit
 from redbroker.app.calls.threads import Threads
 from redbroker.app.calls.timed_out_calls import HANDLER_FIX
-from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall, InboxCounts
+from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall, InboxCounts, pause_time_limit
+from redbroker.app.sending.time_limit import TimeLimit
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.base.callables import (
     check_callable,
@@ -164,7 +165,10 @@ class Handler:
                     await call.finish()
                 return result
             time_limit = self._clock.timeout(self._timeout_s) if self._timeout_s else contextlib.nullcontext()
-            async with time_limit as call.limit:
+            async with time_limit as timer:
+                if timer is not None and self._timeout_s:
+                    call.limit = TimeLimit(timer, self._timeout_s)
+                    call.count_sends = call.limit.count_sends
                 hooks = enter_hooks(self._loop_hooks, context) if self._loop_hooks else contextlib.nullcontext()
                 async with hooks:
                     result = await self._await_in_time_limit(self._call(value, context))
@@ -280,16 +284,9 @@ class Handler:
 
         The time limit is suspended while the child starts: its hooks may take longer than a call.
         """
-        call = CURRENT_CALL.get()
-        loop = asyncio.get_running_loop()
-        limit = None if call is None else call.limit
-        left_s = 0.0
-        if limit is not None:
-            left_s = (limit.when() or 0) - loop.time()
-            limit.reschedule(None)
-        async with function.processes.child() as child:
-            if limit is not None:
-                limit.reschedule(loop.time() + left_s)
+        async with contextlib.AsyncExitStack() as stack:
+            with pause_time_limit():
+                child = await stack.enter_async_context(function.processes.child())
             await wait_for_fresh_permit()
             return await function.run(child, context)
 

@@ -7,12 +7,11 @@ a new one. It keeps its lock for that: if it went back to the queue, it could be
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 
-from redbroker.app.sending.handler_call import CURRENT_CALL
+from redbroker.app.sending.handler_call import pause_time_limit
 from redbroker.client.clock import Clock, ManualClock
 from redbroker.engine.shares.limits import Limit
 
@@ -94,13 +93,5 @@ async def wait_for_fresh_permit() -> None:
     START_PERMIT.set(None)  # the tasks that the function starts must not inherit it
     if not permit.is_spent:
         return
-    call = CURRENT_CALL.get()
-    limit = None if call is None else call.limit
-    if limit is None or limit.expired() or (end_s := limit.when()) is None:
+    with pause_time_limit():
         await permit.renew()
-        return
-    loop = asyncio.get_running_loop()
-    left_s = end_s - loop.time()
-    limit.reschedule(None)
-    await permit.renew()
-    limit.reschedule(loop.time() + left_s)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from enum import Enum, auto
 from typing import Protocol
 
+from redbroker.app.calls.database_errors import DatabaseError
 from redbroker.app.retries import list_causes
+from redbroker.engine.startup import is_outage
 
 
 class Finding(Enum):
@@ -21,42 +24,72 @@ class Finding(Enum):
 
 
 class DatabaseProbe(Protocol):
-    """Finds out whether the databases of an app's inboxes and outbox can be reached."""
+    """Finds out whether the databases of an app's inboxes and outbox can serve."""
 
-    def is_connection_error(self, error: BaseException) -> bool: ...
-    def is_server_full(self, error: BaseException) -> bool: ...
-    def note_error(self, error: BaseException) -> None: ...
-    async def is_reachable(self) -> bool: ...
+    def note_error(self, error: DatabaseError) -> None: ...
+    async def can_serve(self) -> bool: ...
     async def close(self) -> None: ...
 
 
 class Probes:
-    """The probes of one subscription or queue."""
+    """The probes of one subscription or queue. An error that neither a driver nor Redis can have caused needs none.
 
-    def __init__(self, database: DatabaseProbe | None = None) -> None:
+    A send waits for Redis, and does not fail. But a read can, such as that of a job's status.
+    """
+
+    def __init__(
+        self, database: DatabaseProbe | None = None, is_storage_away: Callable[[], Awaitable[bool]] | None = None
+    ) -> None:
         self._database = database
-        self._is_away = False
+        self._is_storage_away = is_storage_away
+        self._waits_for_database = False
+        self._waits_for_storage = False
 
     def concerns(self, error: BaseException) -> bool:
-        """Return whether `examine` may find this error to be other than `UNRELATED`."""
-        return self._database is not None and self._database.is_connection_error(error)
+        """Return whether `examine` will probably find this error to be other than `UNRELATED`."""
+        return self._database is not None and _judge_despite_probe(DatabaseError(error)) is not Finding.UNRELATED
 
     async def examine(self, error: BaseException, *, uses_database: bool) -> Finding:
         """Find out why a call has failed. With `uses_database`, a timeout is a reason to probe the database."""
-        has_lost_connection = self.concerns(error)
-        has_timed_out = uses_database and any(isinstance(cause, TimeoutError) for cause in list_causes(error))
-        if self._database is not None and (has_lost_connection or has_timed_out):
-            self._database.note_error(error)
-            if self._is_away or self._database.is_server_full(error) or not await self.can_serve():
-                return Finding.AWAY
-        return Finding.INTERRUPTED if has_lost_connection else Finding.UNRELATED
+        causes = list_causes(error)
+        has_timed_out = any(isinstance(cause, TimeoutError) for cause in causes)
+        if (has_timed_out or any(map(is_outage, causes))) and not await self._probe_storage():
+            return Finding.AWAY
+        if self._database is None:
+            return Finding.UNRELATED
+        database_error = DatabaseError(error)
+        if not (database_error.needs_probe or (has_timed_out and uses_database)):
+            return Finding.UNRELATED
+        self._database.note_error(database_error)
+        finding = _judge_despite_probe(database_error)
+        if finding is Finding.AWAY or self._waits_for_database or not await self._database.can_serve():
+            self._waits_for_database = True
+            return Finding.AWAY
+        return finding
 
     async def can_serve(self) -> bool:
-        """Return whether the work that was found `AWAY` can run again."""
-        self._is_away = self._database is not None and not await self._database.is_reachable()
-        return not self._is_away
+        """Return whether the work that was found `AWAY` can run again. Only what was away is asked."""
+        if self._waits_for_storage:
+            await self._probe_storage()
+        if self._waits_for_database and self._database is not None:
+            self._waits_for_database = not await self._database.can_serve()
+        return not (self._waits_for_storage or self._waits_for_database)
 
     async def close(self) -> None:
         """Stop a running probe, and end its threads."""
         if self._database is not None:
             await self._database.close()
+
+    async def _probe_storage(self) -> bool:
+        """Note and return whether the storage responds."""
+        self._waits_for_storage = self._is_storage_away is not None and await self._is_storage_away()
+        return not self._waits_for_storage
+
+
+def _judge_despite_probe(error: DatabaseError) -> Finding:
+    """Return what an error means if the probe of the database succeeds."""
+    if error.has_no_connection_left or error.is_disk_full:
+        return Finding.AWAY
+    if error.is_over_limit:
+        return Finding.AS_LISTED
+    return Finding.INTERRUPTED if error.has_lost_connection else Finding.UNRELATED

@@ -100,8 +100,7 @@ class RecordProcessor:
         self._handler = next(iter(self._handlers.values()))  # for `check_threads`, any will do: they share one pool
         self._logged_types: set[str] = set()
         self._reminders = Reminders(log)
-        survives_failures = subscription.dlq is not None or subscription.options["retry"].attempts > 1
-        self.result_sender = ResultSender(sender, self._confirm_session, resends=survives_failures)
+        self.result_sender = ResultSender(sender, self._confirm_session)
         self.key_guard = KeyGuard(subscription.topic.name)
         self.find_failed_before: Callable[[ConsumerRecord], int | None] = lambda record: None
         """Returns the offset of an earlier record for which the commit of a record waits, but not its dead letter."""

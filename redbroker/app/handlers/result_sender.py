@@ -1,12 +1,8 @@
 """Sends what handlers return to the topic `to`, and lets the next handlers run ahead while results are on their way.
 
-So results share their round trips. Two rules keep this safe if results cannot be stored:
-
-* Handlers run ahead for at most `AHEAD_S`. Then each partition waits for its results, and continues without running
-  ahead while those of another partition are overdue. A result that fails counts until its retry or dead letter is
-  stored.
-* The time limit of a result must not pass while it waits behind others. If it does, the result is sent again when those
-  have ended. So its record does not fail, although the result may be stored twice.
+So results share their round trips. Handlers run ahead for at most `AHEAD_S`. Then each partition waits for its results,
+and continues without running ahead while those of another partition are overdue. A result waits for Redis without a
+time limit. One that is rejected counts until its retry or dead letter is stored.
 """
 
 from __future__ import annotations
@@ -16,9 +12,6 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
-
-from redbroker.base.errors import ErrorCode
-from redbroker.client.errors import DeliveryError
 
 if TYPE_CHECKING:
     from redbroker.app.sending.sender import Sender
@@ -30,32 +23,25 @@ AHEAD_S = 0.1
 
 @dataclass(eq=False, slots=True)
 class PendingResult:
-    """The result of a record from `partition`. `ended` is set when this record and those before it are done.
-
-    `resent_to` has the partitions of the topic `to` to which this result or one of those was sent again.
-    """
+    """The result of a record from `partition`. `ended` is set when this record and those before it are done."""
 
     partition: TopicPartition
     sent_s: float = 0.0
     ended: asyncio.Event = field(default_factory=asyncio.Event)
-    resent_to: frozenset[int] = frozenset()
 
 
 class ResultSender:
     """Sends the results of one subscription, in the order of each partition that it reads.
 
     confirm_session  returns when this process still has its partitions, and cancels the caller otherwise
-    resends          whether results are sent again. That is useless if the first failure stops the subscription
     """
 
-    def __init__(self, sender: Sender, confirm_session: Callable[[], Awaitable[None]], *, resends: bool) -> None:
+    def __init__(self, sender: Sender, confirm_session: Callable[[], Awaitable[None]]) -> None:
         self._sender = sender
         self._confirm_session = confirm_session
-        self._resends = resends
         # A set, the oldest first. A plain dict finds its first key slowly after many were deleted.
         self._pending: OrderedDict[PendingResult, None] = OrderedDict()
         self._newest: dict[TopicPartition, PendingResult] = {}
-        self._resend_lock = asyncio.Lock()  # one at a time, so that their time limits do not pass together again
         self.start_next_handler: Callable[[], object] | None = None
         """Lets the next handler start before the caller ends. Without it, no handler runs ahead."""
 
@@ -78,7 +64,7 @@ class ResultSender:
         result.sent_s = asyncio.get_running_loop().time()
         self._newest[partition] = result
         self._pending[result] = None
-        await self._send_ahead(result, previous, topic, value, key)
+        await self._send_ahead(previous, topic, value, key)
 
     def end(self, result: PendingResult) -> None:
         """Let the records behind a result go on, because its record is done or cancelled."""
@@ -94,34 +80,16 @@ class ResultSender:
         oldest = next(iter(self._pending))
         return asyncio.get_running_loop().time() - oldest.sent_s > AHEAD_S
 
-    async def _send_ahead(
-        self, result: PendingResult, previous: PendingResult | None, topic: str, value: Any, key: Any
-    ) -> None:
-        """Send a result, start the next handler, and wait for this result and the `previous` one of its partition.
-
-        Send it again if it has timed out behind other results. Also do so if it was stored before an earlier result
-        that was sent again: the newest result of a key must be the last one in the topic.
-        """
-        is_behind_others = len(self._pending) > 1
-        sent = None
+    async def _send_ahead(self, previous: PendingResult | None, topic: str, value: Any, key: Any) -> None:
+        """Send a result, start the next handler, and wait for this result and the `previous` one of its partition."""
         try:
-            sent = await self._sender.send(topic, value, key=key, on_accepted=self.start_next_handler)
-        except Exception as error:
-            has_timed_out = isinstance(error, DeliveryError) and error.code is ErrorCode.REQUEST_TIMED_OUT
-            if not (has_timed_out and is_behind_others and self._resends):
-                await _wait_for_previous(result, previous)
-                raise
-        await _wait_for_previous(result, previous)
-        if sent is not None and sent.partition not in result.resent_to:
-            return
-        async with self._resend_lock:
-            await self._confirm_session()
-            sent = await self._sender.send(topic, value, key=key)
-        result.resent_to |= {sent.partition}
+            await self._sender.send(topic, value, key=key, on_accepted=self.start_next_handler)
+        except Exception:
+            await _wait_until_ended(previous)
+            raise
+        await _wait_until_ended(previous)
 
 
-async def _wait_for_previous(result: PendingResult, previous: PendingResult | None) -> None:
-    """Wait until the result before `result` has ended, and take over where results were sent again."""
-    if previous is not None:
-        await previous.ended.wait()
-        result.resent_to = previous.resent_to
+async def _wait_until_ended(result: PendingResult | None) -> None:
+    if result is not None:
+        await result.ended.wait()

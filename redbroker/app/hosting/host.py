@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Iterator
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.declarations.declarations import Declarations
 from redbroker.app.hosting.instance import Instance
 from redbroker.app.sending.app_loop import AppLoop
+from redbroker.app.sending.handler_call import count_as_send, is_in_call
 from redbroker.app.streams.distant_stores import DistantStores
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.client.connection import Connection
@@ -33,11 +34,12 @@ class Host:
         self._shared_connection = connection if is_shared else None
         # How long a blocking call retries to start the app. None selects the shorter default of `AppLoop`.
         patience_s = config.max_block_ms / 1000 if "max_block_ms" in config.model_fields_set else None
-        self.calls = AppLoop(self, patience_s)
+        self.calls = AppLoop(self, patience_s, is_in_call=is_in_call, around_start=count_as_send)
         self.declared = Declarations(app, config, self.calls)
         self.instance = self.new_instance()
         """The instance that has started last. Before the first start, one that never runs."""
         self.under_test = False
+        self._is_lifespan = False
         self.test_snapshots: dict[object, list[tuple[bytes, int, bytes]]] = {}
         """The keys of Redis after the start of the last `app.test()`, with which the next one starts faster."""
         self._stores: Stores | None = None
@@ -66,7 +68,17 @@ class Host:
         """
         await self.calls.claim(for_thread=for_thread)
         self.instance = instance
+        instance.is_lifespan = self._is_lifespan
         await instance.start(only_sends=only_sends, for_thread=for_thread)
+
+    @contextlib.contextmanager
+    def in_lifespan(self) -> Iterator[None]:
+        """Mark the instances that start during the block as those of a web framework."""
+        self._is_lifespan = True
+        try:
+            yield
+        finally:
+            self._is_lifespan = False
 
     @contextlib.asynccontextmanager
     async def only_sending(self, *, for_thread: bool = False) -> AsyncIterator[None]:

@@ -3,7 +3,7 @@
 start   template ─► connection ─► producer ─► topics ─► schedules ─► hooks of the process ─► runners
 stop    the same in reverse
 
-If Redis is away, an app with an outbox runs its hooks first, and the other steps in the background: `late_start.py`.
+Without Redis, a web server or an app with an outbox runs its hooks first, and the rest later: `late_start.py`.
 """
 
 from __future__ import annotations
@@ -42,8 +42,9 @@ from redbroker.client.connection import preload_for_reading
 from redbroker.client.consumer.config import ConsumerConfig
 from redbroker.client.producer.config import ProducerConfig
 from redbroker.client.producer.producer import Producer
+from redbroker.engine.health.outage import Outage
 from redbroker.engine.interface import require_redis
-from redbroker.engine.startup import OnOutage, wait_for_storage
+from redbroker.engine.startup import wait_for_storage
 from redbroker.engine.storage_url import format_storage_name, is_embedded, is_kafka
 from redbroker.settings.config import NotGivenNumber, Settings, SettingsError
 
@@ -56,6 +57,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.runner import QueueRunner
     from redbroker.app.jobs.worker import Worker
     from redbroker.app.streams.runner import StreamRunner
+    from redbroker.base.progress import DueStep
     from redbroker.client.connection import Connection
     from redbroker.client.types import ConsumerRecord
     from redbroker.streams.state.description import Application
@@ -63,6 +65,7 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
+NO_LIMIT_MS = 365 * 24 * 3_600_000
 LAST_CHECK_S = 0.5
 """How long a stop waits to find out whether records that the app has sent are lost."""
 SLOW_STOP_S = 1.0
@@ -82,6 +85,7 @@ class Instance:
     """
 
     producer: Producer
+    call_producer: Producer
     topics: AppTopics
 
     def __init__(
@@ -105,7 +109,7 @@ class Instance:
         self._restartable_runners: list[RestartableRunner] = []
         self._stopped_runners: list[Runner] = []  # for the last report to the map of services
         self._storage_outage = StorageOutage(lambda: self.connection.engine)
-        self._sending_watch = StallWatch("The app", lambda: self.producer._list_due_steps(), self._storage_outage)
+        self._sending_watch = StallWatch("The app", self._list_due_sends, self._storage_outage)
         self.stream_defaults: dict[str, Any] = {}  # for the consumer of the streams, unless the app has these settings
         self.only_sends = False
         self.is_lifespan = False  # of a web framework
@@ -128,7 +132,7 @@ class Instance:
 
     @property
     def is_connected(self) -> bool:
-        """Whether it has an engine. An instance with an outbox can run without one."""
+        """Whether it has an engine. After a start without Redis, it runs without one."""
         return self._sender.instance is self
 
     @property
@@ -175,8 +179,8 @@ class Instance:
     async def start(self, *, only_sends: bool, for_thread: bool) -> None:
         """Connect, create the topics, and start the runners, in this event loop, which the caller has claimed.
 
-        The caller claims the loop with `AppLoop.claim`. If a step fails, the earlier ones are undone. With an outbox,
-        this also returns if Redis is away, and the remaining steps follow when it is back.
+        The caller claims the loop with `AppLoop.claim`. If a step fails, the earlier ones are undone. In a web server
+        or with an outbox, this also returns if Redis is away, and the remaining steps follow when it is back.
 
         only_sends  start no runners
         for_thread  a blocking call starts the app in a background thread. Try only once to reach Redis, because that
@@ -226,7 +230,7 @@ class Instance:
         someone waits for its stop.
         """
         late_start = self._sender.late_start
-        if late_start is None or self.is_lifespan or is_server_process():
+        if late_start is None or self._is_in_server:
             return
         missed_s = time.monotonic() - self._started_s
         await late_start.wait_until_deadline()
@@ -312,6 +316,11 @@ class Instance:
     # --- inside --------------------------------------------------------------------------------------------------
 
     @property
+    def _is_in_server(self) -> bool:
+        """Whether the program serves until it is asked to stop, unlike a script."""
+        return self.is_lifespan or is_server_process()
+
+    @property
     def _waits_to_work(self) -> bool:
         """Whether it runs, and its handlers, jobs and streams are still to begin."""
         return self.is_running and not self.only_sends and not self._has_begun_work
@@ -333,15 +342,15 @@ class Instance:
         return OwnProcesses(self._declared.hooks, self._sender)
 
     async def _prepare(
-        self, stack: contextlib.AsyncExitStack, settings: Settings, on_outage: OnOutage | None = None
+        self, stack: contextlib.AsyncExitStack, settings: Settings, outage: Outage | None = None
     ) -> None:
         """Connect, open the producer, create the topics, and store the schedules and configs of the queues.
 
-        The callbacks that undo all this are pushed on `stack`. `on_outage` is for `wait_for_storage`.
+        The callbacks that undo all this are pushed on `stack`. `outage` is for `wait_for_storage`.
         """
         declared = self._declared
         sender = self._sender
-        wait_for = partial(wait_for_storage, settings, on_outage=on_outage)
+        wait_for = partial(wait_for_storage, settings, outage=outage)
         has_runners = bool(declared.subscriptions or self._workers or declared.relay) and not self.only_sends
         if has_runners or declared.config.application_id is not None:
             preload_for_reading()
@@ -349,6 +358,7 @@ class Instance:
             await wait_for(lambda: stack.enter_async_context(self.connection))
         self.producer = Producer(self.connection, **declared.config.explicit_settings_for(ProducerConfig))
         await wait_for(self.producer.__aenter__)
+        await wait_for(self._open_call_producer)
         self.connection._service_name = self.service_name
         self._counters = ServiceCounters(self.service_name, sender, self.producer)
         self.producer._reporter.read_counters = lambda: self._counters.read(self.runners or self._stopped_runners)
@@ -363,6 +373,7 @@ class Instance:
         queues = [queue.options for queue in declared.queues.values()]
         self.topics = AppTopics(self.connection.engine, declared.topics, declared.subscriptions, queues)
         self.producer._state.find_or_create_topic = self.topics.find_or_create
+        self.call_producer._state.find_or_create_topic = self.topics.find_or_create
         self.producer._state.is_sent_again = sender.is_relayed
         sender.instance = self
         await wait_for(partial(self._create_topics, only_sends=self.only_sends))
@@ -378,6 +389,22 @@ class Instance:
                 await self._check_retry_topics()
             self.on_prepared()
         sender.late_start = None
+
+    async def _open_call_producer(self) -> None:
+        """Open the producer for the sends of handlers and jobs. It has no time limits, so an outage fails none.
+
+        To send a record again after each time limit would store duplicates, if Redis only fails to confirm it.
+        """
+        settings = self._declared.config.explicit_settings_for(ProducerConfig)
+        no_limits = {"delivery_timeout_ms": NO_LIMIT_MS, "max_block_ms": NO_LIMIT_MS}
+        self.call_producer = Producer(self.connection, settings | no_limits)
+        await self.call_producer.__aenter__()
+        await self.call_producer._count_in(self.producer)
+
+    def _list_due_sends(self) -> list[DueStep]:
+        """Return a step for each partition with records that are not stored yet."""
+        steps = self.producer._list_due_steps() + self.call_producer._list_due_steps()
+        return list({step.partition: step for step in steps}.values())
 
     async def _run_hooks(self, stack: contextlib.AsyncExitStack) -> None:
         """Run the `around_process` hooks up to their `yield`, unless the instance only sends. `stack` ends them."""
@@ -399,10 +426,11 @@ class Instance:
     # --- a start without the storage -----------------------------------------------------------------------------
 
     def _may_start_without_storage(self, settings: Settings) -> bool:
-        """Return whether the app has an outbox, connects to a server, and has no limit for its wait from the user."""
+        """Return whether the program is of use without its server, and has no limit for its wait from the user."""
         has_own_server_connection = not (self._is_shared or is_embedded(settings.storage_url))
         has_limit = not isinstance(settings.storage_start_ms, NotGivenNumber)
-        return self._declared.relay is not None and has_own_server_connection and not has_limit
+        is_of_use = self._declared.relay is not None or (self._is_in_server and not self.owns_event_loop)
+        return is_of_use and has_own_server_connection and not has_limit
 
     async def _is_reachable(self) -> bool:
         return self.is_connected and await self.connection.engine.is_reachable()
@@ -462,7 +490,7 @@ class Instance:
     async def _stop_late_work(self, late_start: LateStart, working: asyncio.Task[None]) -> None:
         """Stop waiting for the storage, and end the task of `_work_late`. Raises the error of a hook that ends."""
         if late_start.health() is not None:
-            log.info("The app stops while it waits for the storage. Its events stay in the outbox, and are sent later.")
+            log.info("The app stops while it waits for the storage. Events in an outbox are sent later.")
         working.cancel()
         await late_start.cancel()
         await asyncio.wait([working])
@@ -565,7 +593,7 @@ class Instance:
                 redelivery_lock=redelivery_lock,
                 hooks=declared.hooks.handler,
                 restart_positions={},
-                create_probes=lambda: Probes(declared.create_database_probe()),
+                create_probes=self._create_probes,
             )
             factories.append(make_runner)
         if self._workers:
@@ -607,10 +635,14 @@ class Instance:
                 hooks=self._declared.hooks.job,
                 processes=self._processes,
                 demands=demands,
-                create_probes=lambda: Probes(self._declared.create_database_probe()),
+                create_probes=self._create_probes,
             )
             factories.append(make_queue_runner)
         return factories
+
+    def _create_probes(self) -> Probes:
+        is_storage_away = None if self.under_test else self._storage_outage.is_away
+        return Probes(self._declared.create_database_probe(), is_storage_away)
 
     def _supervise(self, work: Coroutine[Any, Any, None], failure_message: str) -> None:
         """Run `work` as a task of the supervisor. If it fails, log its error after `failure_message`."""
@@ -652,7 +684,7 @@ class Instance:
             drain_times_s += [worker.drain_s for worker in queue.workers]
         calls = self._sender.calls
         left_s = await calls.finish_calls(max(drain_times_s, default=DRAIN_S))
-        await self.producer.close(left_s)
+        await asyncio.gather(self.call_producer.close(left_s), self.producer.close(left_s))
         await calls.cancel_calls()
         await self._check_sent_records()
 

@@ -140,7 +140,7 @@ class AppMetrics(Collector):
         )
         waiting = GaugeMetricFamily(
             "redbroker_client_storage_wait_seconds",
-            "How long an app with an outbox has waited for Redis since its start; 0 once it is connected.",
+            "How long a running app has waited for Redis since its start; 0 once it is connected.",
         )
         health: dict[str, Any] = {"subscriptions": [], "queues": [], "streams": None}
         if snapshot is not None:

@@ -7,11 +7,12 @@ import logging
 import math
 from collections.abc import Callable, Iterable
 
-from redbroker.app.hosting.storage_outage import CHECK_AHEAD_S, WARN_AGAIN_S, StorageOutage
+from redbroker.app.hosting.storage_outage import CHECK_AHEAD_S, StorageOutage
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat
 from redbroker.base.progress import STEPS, DueStep, Stall, StallDetector, Step
+from redbroker.engine.health.outage import WARN_AGAIN_S
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 

@@ -12,6 +12,7 @@ from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
 from redbroker.base.progress import NO_RESPONSE, STALLED_S
 from redbroker.base.timeouts import timeout
+from redbroker.engine.health.outage import Outage
 
 if TYPE_CHECKING:
     from redbroker.engine.interface import ClientEngine
@@ -23,7 +24,6 @@ PING_S = 2.0
 CHECK_AHEAD_S = 3.5
 """The storage is checked so long before a step counts as stalled, so that the result is known by then."""
 CHECK_AGAIN_S = 0.5
-WARN_AGAIN_S = 60.0
 
 
 class StorageOutage:
@@ -49,7 +49,7 @@ class StorageOutage:
 
     async def _check(self) -> None:
         try:
-            while await self._is_away():
+            while await self.is_away():
                 self.explains_stalls = True
                 await self._log_until_back()
                 await asyncio.sleep(STALLED_S)
@@ -59,20 +59,18 @@ class StorageOutage:
             self._is_check_due.clear()
 
     async def _log_until_back(self) -> None:
-        """Log that the outage has begun, every `WARN_AGAIN_S` that it goes on, and that it has ended."""
-        now_s = asyncio.get_running_loop().time
-        warned_s = now_s()
-        since_s = warned_s - STALLED_S + CHECK_AHEAD_S - PING_S  # when the first step began to wait
+        """Log that the outage has begun, regularly that it goes on, and that it has ended."""
+        outage = Outage()
+        outage.note_failure(self._error, waited_s=STALLED_S - CHECK_AHEAD_S + PING_S)  # since the first step waits
         log.warning("The app waits for its storage, and continues when that is back: %s", self._error or NO_RESPONSE)
-        while await self._is_away():
-            if now_s() - warned_s >= WARN_AGAIN_S:
-                warned_s = now_s()
+        while await self.is_away():
+            if outage.note_failure(self._error):
                 reason = self._error or NO_RESPONSE
-                log.warning("The app still waits for its storage, after %.0f s: %s", warned_s - since_s, reason)
+                log.warning("The app still waits for its storage, after %.0f s: %s", outage.seconds, reason)
             await asyncio.sleep(CHECK_AGAIN_S)
-        log.warning("The storage is back after about %.0f s, and the app continues.", now_s() - since_s)
+        log.warning("The storage is back after about %.0f s, and the app continues.", outage.seconds)
 
-    async def _is_away(self) -> bool:
+    async def is_away(self) -> bool:
         """Return whether the storage fails to respond. If the event loop was blocked, the last result stays."""
         engine = self._get_engine()
         began_s = asyncio.get_running_loop().time()

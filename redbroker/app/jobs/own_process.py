@@ -65,6 +65,7 @@ class ChildFunction:
         self._handler = Handler(target.function, kind=Job, signature=target.signature, hooks=hooks)
         if target.soft_timeout_s is not None:
             self._handler.soft_limit = functools.partial(limit_child_call, target.soft_timeout_s)
+        self._has_time_limit = bool(target.timeout_s or target.soft_timeout_s)
         self._result_type = find_result_type(target.function)
 
     def __call__(
@@ -78,7 +79,7 @@ class ChildFunction:
         signature = self._signature
         value = self._queue.topic.decode(record).value if signature is None else signature.decode(record.value)
         job.followed = ChildAttempt(report_progress) if wants_result(record) else None
-        with track_child_sends(job):
+        with track_child_sends(job, has_time_limit=self._has_time_limit):
             result = self._handler.call_in_this_thread(value, job)
         return encode_result(result, self._result_type) if wants_result(record) else b""
 

@@ -79,9 +79,9 @@ class WaitingJobs:
     def __init__(self, sender: Sender, options: QueueOptions) -> None:
         self._sender = sender
         self._options = options
-        self._timeout_s = get_store_timeout_s(sender)
-        self._new_jobs = SendBatches(self._store_jobs, self._timeout_s)
-        self._registrations = SendBatches(self._store_states, self._timeout_s)
+        self._get_timeout_s = partial(get_store_timeout_s, sender)
+        self._new_jobs = SendBatches(self._store_jobs, self._get_timeout_s)
+        self._registrations = SendBatches(self._store_states, self._get_timeout_s)
         # By id, the origin and the digest of each unique job with `result=` whose send has not stored its state yet.
         self._unregistered: dict[str, tuple[Origin, str]] = {}
         self._late_registrations = TaskSet()
@@ -149,7 +149,7 @@ class WaitingJobs:
         location = RecordLocation(topic, UNIQUE_PARTITION, job.record.id, NO_OFFSET, job.record.unique)
         find_job = partial(self.store.find, *location, is_known=True)
         try:
-            reason_for_no_result = await call_with_retries(find_job, self._timeout_s)
+            reason_for_no_result = await call_with_retries(find_job, self._get_timeout_s())
         except KafkaError as error:
             queue = self._options.name
             log.warning(
@@ -283,7 +283,7 @@ class WaitingJobs:
                 )
             return is_stored
 
-        while not await call_with_retries(store_schedule, self._timeout_s):  # noqa: ASYNC110
+        while not await call_with_retries(store_schedule, self._get_timeout_s()):  # noqa: ASYNC110
             # False means that another process may have changed the schedule meanwhile, for example to another
             # priority. Try again after a random delay, so that the two do not collide again.
             await asyncio.sleep(random.uniform(0, BACKOFF_S))

@@ -1,15 +1,13 @@
-"""Finds out whether an error comes from a lost connection, and whether the databases of an app can be reached."""
+"""Asks the databases of an app whether they can serve."""
 
 from __future__ import annotations
 
 import asyncio
-import re
-import traceback
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
+from redbroker.app.calls.database_errors import DatabaseError
 from redbroker.app.outbox.database import Database, Statements
-from redbroker.app.retries import list_causes
 from redbroker.base.background import await_shielded, cancel_and_wait
 from redbroker.base.timeouts import timeout
 
@@ -17,15 +15,15 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
 
 PROBE_S = 10.0
-DRIVERS = ("psycopg", "psycopg2", "psycopg_pool", "asyncpg", "pg8000")
-READ_ONLY_STATE = "25006"
-"""After a failover, pooled connections, and for some seconds DNS, can lead to a server that is read-only."""
-FULL_STATE = "53300"
-FULL_MESSAGE = re.compile("too many (clients|connections)|remaining connection slots")
-"""When a connection is refused, psycopg has no SQLSTATE."""
-CONNECTION_STATES = ("08", "57P", FULL_STATE, READ_ONLY_STATE)
-"""How the SQLSTATE begins if a connection has failed, or the server stops, starts, is full or is read-only."""
-IS_WRITABLE = {"postgresql": "SELECT current_setting('transaction_read_only') = 'off'", "sqlite": "SELECT 1"}
+CHECK_WRITABLE = """DO $$ BEGIN
+    IF current_setting('transaction_read_only') = 'on' THEN RAISE read_only_sql_transaction; END IF;
+END $$"""
+"""It fails, so that its connection is discarded. A former primary may stay read-only for good."""
+TAKE_ROOM = """DO $$ BEGIN
+    CREATE TEMPORARY TABLE redbroker_probe ON COMMIT DROP AS SELECT generate_series(1, 10000);
+EXCEPTION WHEN insufficient_privilege THEN NULL;
+END $$"""
+"""Fails on a full disk, where reads and small writes still succeed. Without the permission, only the work shows it."""
 
 
 def add_database(declared: Declarations, database: Database) -> None:
@@ -41,23 +39,17 @@ class DatabaseProbe:
         by_source = {database.source: database for database in databases}
         self._statements = {database: Statements(database) for database in by_source.values()}
         self._may_be_read_only: set[Database] = set()  # their pools are dropped before the next probe
+        self._may_be_full: set[Database] = set()
         self._probing: asyncio.Task[bool] | None = None
 
-    def is_connection_error(self, error: BaseException) -> bool:
-        """Return whether an error, or one of its causes, says that there was no usable connection to PostgreSQL."""
-        return any(map(_is_lost_connection, list_causes(error)))
-
-    def is_server_full(self, error: BaseException) -> bool:
-        """Return whether the server has refused one more connection. A probe may still get one from the pool."""
-        driver_errors = [cause for cause in list_causes(error) if _get_package(cause) in DRIVERS]
-        return any(_get_state(cause) == FULL_STATE or FULL_MESSAGE.search(str(cause)) for cause in driver_errors)
-
-    def note_error(self, error: BaseException) -> None:
-        """Note the error of a call. After a refused write, the next probe drops all pooled connections."""
-        if READ_ONLY_STATE in map(_get_state, list_causes(error)):
+    def note_error(self, error: DatabaseError) -> None:
+        """Note the error of a call, so that the next probe looks for its cause."""
+        if error.is_read_only:
             self._may_be_read_only.update(self._statements)
+        if error.is_disk_full:
+            self._may_be_full.update(self._statements)
 
-    async def is_reachable(self) -> bool:
+    async def can_serve(self) -> bool:
         """Return whether all databases accept writes. Concurrent calls share one probe."""
         if self._probing is None or self._probing.done():
             self._probing = asyncio.create_task(self._probe_all())
@@ -78,41 +70,24 @@ class DatabaseProbe:
         return True
 
     async def _probe(self, database: Database) -> bool:
-        """Return whether a database accepts writes. An error such as a missing permission is no outage."""
+        """Return whether a database accepts writes. Any error is an outage."""
         try:
             async with timeout(PROBE_S):
                 if database in self._may_be_read_only:
                     self._may_be_read_only.remove(database)
                     await database.drop_pooled_connections()
-                [(is_writable,)] = await self._statements[database].run(IS_WRITABLE[database.dialect])
+                await self._run_checks(database)
         except Exception as error:
-            return not (isinstance(error, TimeoutError) or self.is_connection_error(error))
-        if not is_writable:
-            self._may_be_read_only.add(database)
-        return bool(is_writable)
-
-
-def _is_lost_connection(error: BaseException) -> bool:
-    """Return whether this very exception is that of a failed connection. SQLAlchemy and Django wrap such ones."""
-    if getattr(error, "connection_invalidated", False) is True:  # the verdict of SQLAlchemy
+            self.note_error(DatabaseError(error))
+            return False
         return True
-    if _get_package(error) == "sqlalchemy" and type(error).__name__ == "TimeoutError":  # the pool has none left
-        return True
-    if isinstance(error, OSError):  # asyncpg lets those of its socket pass
-        modules = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_tb(error.__traceback__))
-        return any(module.partition(".")[0] in DRIVERS for module in modules)
-    if _get_package(error) not in DRIVERS:
-        return False
-    if state := _get_state(error):
-        return state.startswith(CONNECTION_STATES)
-    # Without a state, the error does not come from a server.
-    return any(base.__name__ == "OperationalError" for base in type(error).__mro__)
 
-
-def _get_state(error: BaseException) -> str:
-    """Return the SQLSTATE of a driver's exception, or an empty string."""
-    return str(getattr(error, "sqlstate", None) or getattr(error, "pgcode", None) or "")
-
-
-def _get_package(error: BaseException) -> str:
-    return type(error).__module__.partition(".")[0]
+    async def _run_checks(self, database: Database) -> None:
+        statements = self._statements[database]
+        if database.dialect == "sqlite":
+            await statements.run("SELECT 1")
+            return
+        await statements.run(CHECK_WRITABLE)
+        if database in self._may_be_full:
+            await statements.run(TAKE_ROOM)
+            self._may_be_full.remove(database)

@@ -27,7 +27,7 @@ from redbroker.base.python_internals import forget_pool_thread
 from redbroker.client import blocking_client
 from redbroker.client.forks import after_fork, check_fork
 from redbroker.client.loop_call import LoopCall
-from redbroker.engine.startup import is_temporary
+from redbroker.engine.startup import is_outage, is_temporary
 
 T = TypeVar("T")
 
@@ -36,6 +36,7 @@ PATIENCE_S = 2.0
 START_S = 10.0
 """How long a call waits while the app starts and no attempt has failed."""
 START_POLL_S = 0.1
+START_AGAIN_S = 0.5
 BLOCKED_S = 30.0
 """How long a call waits until the event loop begins with it."""
 STOP_POLL_S = 0.005
@@ -135,10 +136,21 @@ class SendingThread(blocking_client.Blocking):
 class AppLoop:
     """Runs calls of other threads and event loops in the event loop of an app.
 
-    `patience_s`: how long a call repeats failed attempts to start the app. None means `PATIENCE_S`.
+    patience_s    how long a call repeats failed attempts to start the app. None means `PATIENCE_S`
+    is_in_call    returns whether the caller is a handler or job, whose patience has no end
+    around_start  encloses the wait of a caller for that start
     """
 
-    def __init__(self, app: ThreadedApp, patience_s: float | None) -> None:
+    def __init__(
+        self,
+        app: ThreadedApp,
+        patience_s: float | None,
+        *,
+        is_in_call: Callable[[], bool],
+        around_start: Callable[[], AbstractContextManager[None]],
+    ) -> None:
+        self._is_in_call = is_in_call
+        self._around_start = around_start
         self._app = app
         self._patience_s = patience_s
         self.thread = SendingThread(app)
@@ -261,7 +273,8 @@ class AppLoop:
         with self._lock:
             loop = self.loop
             if loop is None or self._closing or threading.get_ident() == self._loop_thread_id:
-                loop = self._wait_until_running()
+                with self._around_start():
+                    loop = self._wait_until_running()
             call = self._submit(loop, work, only_reads, ended)
         try:
             if run_test_jobs and ended:
@@ -355,6 +368,8 @@ class AppLoop:
 
         The caller must hold `_lock`. Raises the error of a failed start if it is permanent, or if starts have failed
         for `patience_s`. Raises RuntimeError if it is called in the app's own event loop, which it would block.
+
+        A handler or job waits for the end of an outage without a limit.
         """
         began_s = time.monotonic()
         error = None
@@ -373,6 +388,12 @@ class AppLoop:
             if self._start_failure_count > seen_failure_count:
                 seen_failure_count = self._start_failure_count
                 error = self._start_error
+            if self._is_in_call() and (error is None or is_outage(error)):
+                waited_s = 0.0
+                if error is not None:
+                    error = None
+                    self._changed.wait(START_AGAIN_S)
+                    continue
             if error is not None and (waited_s >= patience_s or not is_temporary(error)):
                 raise error.with_traceback(None)
             if waited_s >= max(START_S, patience_s):

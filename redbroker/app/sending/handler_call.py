@@ -10,11 +10,12 @@ A context variable has the call, because tasks and `asyncio.to_thread` copy it.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import inspect
 import os
 from collections import Counter
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar
 
@@ -24,6 +25,7 @@ from redbroker.base.python_internals import mark_as_async
 if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
     from redbroker.app.sending.result_buffer import Results
+    from redbroker.app.sending.time_limit import TimeLimit
     from redbroker.client.types import Sent
 
 
@@ -71,7 +73,9 @@ class HandlerCall:
         "_running_count",
         "_unawaited_sends",
         "context",
+        "count_sends",
         "counts",
+        "has_ended",
         "limit",
         "on_send",
         "outbox_sends",
@@ -85,7 +89,9 @@ class HandlerCall:
         self.context = context  # the `Context`, `BatchContext` or `Job`, if the function gets one
         self.outbox_sends: OutboxSends | None = None  # with `inbox=`
         self.on_send: Callable[[], None] | None = None  # after `Inbox.is_new`, it warns
-        self.limit: asyncio.Timeout | None = None  # enforces the handler's `timeout_s`
+        self.limit: TimeLimit | None = None  # enforces the handler's `timeout_s`
+        self.count_sends: Callable[[int], None] = _ignore  # as in `TimeLimit`
+        self.has_ended = False  # unlike `has_returned`, only after `finish`
         self.set_counts: Counter[str] | None = None  # how often it has opened which job set
         self._unawaited_sends: dict[object, Coroutine[Any, Any, Any]] = {}  # sends that are not awaited yet
         self._running_count = 0  # sends that have begun and not ended
@@ -118,13 +124,16 @@ class HandlerCall:
         # In another event loop, such as that of `asyncio.run` in a thread: call this method again in the app's.
         if calls.claimed_loop not in (None, asyncio.get_running_loop()):
             return await calls.run_async(functools.partial(self._run_send, key, calls, send))
-        if self._has_returned:
-            return await send()
-        self._running_count += 1
+        is_counted = not self._has_returned
+        if is_counted:
+            self._running_count += 1
+        self.count_sends(1)
         try:
             return await send()
         finally:
-            self._running_count -= 1
+            self.count_sends(-1)
+            if is_counted:
+                self._running_count -= 1
             if self._all_sends_ended is not None and not self._running_count and not self._all_sends_ended.done():
                 self._all_sends_ended.set_result(None)
 
@@ -147,6 +156,7 @@ class HandlerCall:
 
     def discard(self) -> None:
         """Close the sends that have not begun. A handler that has failed may have left some."""
+        self.has_ended = True
         self._has_returned = True
         while self._unawaited_sends:
             _, send = self._unawaited_sends.popitem()
@@ -156,6 +166,40 @@ class HandlerCall:
 
 CURRENT_CALL: ContextVar[HandlerCall | None] = ContextVar("redbroker_handler_call", default=None)
 """The call of a handler to which the running code belongs, if there is one."""
+
+
+def is_in_call() -> bool:
+    """Return whether a record or job depends on the running code. Its sends then wait for Redis without a limit."""
+    call = CURRENT_CALL.get()
+    return call is not None and not call.has_ended
+
+
+@contextlib.contextmanager
+def pause_time_limit() -> Iterator[None]:
+    """Keep the block from counting for `timeout_s` of the current call, if there is one."""
+    call = CURRENT_CALL.get()
+    limit = None if call is None else call.limit
+    with contextlib.ExitStack() as stack:
+        if limit is not None:
+            limit.pause()
+            stack.callback(limit.resume)
+        yield
+
+
+@contextlib.contextmanager
+def count_as_send() -> Iterator[None]:
+    """Let the block count for the time limits of the current call only as a send does. Any thread can use this."""
+    call = CURRENT_CALL.get()
+    count_sends = _ignore if call is None else call.count_sends
+    count_sends(1)
+    try:
+        yield
+    finally:
+        count_sends(-1)
+
+
+def _ignore(change: int) -> None:
+    """Do nothing, because the call has no time limit."""
 
 
 class Sends(Protocol):

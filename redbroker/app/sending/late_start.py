@@ -1,4 +1,4 @@
-"""Lets an app with an outbox go on while Redis is away at its start. It connects and prepares in the background.
+"""Lets a web server, or an app with an outbox, go on while Redis is away at its start. It connects in the background.
 
 connect ─► create topics ─► store schedules ─► the runners begin, and so do the sends that have waited
    └─ Redis is away: the program continues, and `outbox.add` works
@@ -20,7 +20,7 @@ from redbroker.base.background import cancel_and_wait
 from redbroker.base.error_text import format_error
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.timeouts import timeout
-from redbroker.engine.startup import OnOutage
+from redbroker.engine.health.outage import Outage
 
 GRACE_S = 2.5
 """The start still waits so long for a Redis that refuses connections: both may have been started together."""
@@ -35,14 +35,14 @@ PREPARING = contextvars.ContextVar["LateStart | None"]("redbroker_preparing", de
 class LateStart:
     """Runs `prepare` in a task, and lets others wait for it. `prepare` passes its argument to `wait_for_storage`.
 
-    start_ms      for how long the start of an app without an outbox would wait
+    start_ms      for how long the start of any other app would wait
     is_released   is set when the program can go on: its hooks have run, or one has waited for Redis in vain
     """
 
-    def __init__(self, prepare: Callable[[OnOutage], Awaitable[None]], start_ms: int) -> None:
+    def __init__(self, prepare: Callable[[Outage], Awaitable[None]], start_ms: int) -> None:
         self._began_s = time.monotonic()
         self._deadline_s = self._began_s + start_ms / 1000
-        self._outage: KafkaError | None = None
+        self._outage = Outage()
         self.is_released = asyncio.Event()
         self._preparing = asyncio.create_task(self._prepare(prepare))
 
@@ -53,9 +53,9 @@ class LateStart:
             return "The app has stopped before it could connect."
         if self._preparing.done() and (error := self._preparing.exception()):
             return f"The app could not start: {format_error(error)}"
-        if self._outage is None:
+        if self._outage.error is None:
             return "The storage does not respond."
-        return self._outage.message
+        return self._outage.error.message
 
     def health(self) -> dict[str, Any] | None:
         """Return `app.health()["waiting"]`: for how long the app has waited, and why. None if it waits no longer."""
@@ -74,7 +74,7 @@ class LateStart:
         """
         await asyncio.wait([self._preparing], timeout=GRACE_S)
         while not self._preparing.done():
-            if self._outage is not None:
+            if self._outage.error is not None:
                 return False
             is_late = time.monotonic() - self._began_s >= SILENCE_S
             if is_late and not await _responds(is_reachable) and not self._preparing.done():
@@ -119,12 +119,9 @@ class LateStart:
         """Stop preparing, unless that is done. Sends that wait then fail."""
         await cancel_and_wait(self._preparing)
 
-    async def _prepare(self, prepare: Callable[[OnOutage], Awaitable[None]]) -> None:
+    async def _prepare(self, prepare: Callable[[Outage], Awaitable[None]]) -> None:
         PREPARING.set(self)
-        await prepare(self._note_outage)
-
-    def _note_outage(self, error: KafkaError | None) -> None:
-        self._outage = error
+        await prepare(self._outage)
 
 
 def is_server_process() -> bool:

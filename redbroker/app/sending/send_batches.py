@@ -35,13 +35,15 @@ class Batch(Generic[J, R]):
 class SendBatches(Generic[J, R]):
     """Collects jobs of the type J into batches, and gives each sender its result R.
 
-    store_jobs   stores some jobs, and returns a result for each. It must be idempotent
-    timeout_s    for so long, a call is repeated after retriable errors
+    store_jobs      stores some jobs, and returns a result for each. It must be idempotent
+    get_timeout_s   returns for how long the current sender's call is repeated after retriable errors
     """
 
-    def __init__(self, store_jobs: Callable[[list[J]], Awaitable[Sequence[R]]], timeout_s: float) -> None:
+    def __init__(
+        self, store_jobs: Callable[[list[J]], Awaitable[Sequence[R]]], get_timeout_s: Callable[[], float]
+    ) -> None:
         self._store_jobs = store_jobs
-        self._timeout_s = timeout_s
+        self._get_timeout_s = get_timeout_s
         self._open_batches: dict[Hashable, Batch[J, R]] = {}
         self._tasks = TaskSet()
         self._batch_count = 0
@@ -55,7 +57,7 @@ class SendBatches(Generic[J, R]):
         """Store a job in the task of its sender. Those that are sent meanwhile go into batches."""
         self._is_quiet = False
         batch_count = self._batch_count
-        [result] = await call_with_retries(partial(self._store_jobs, [job]), self._timeout_s)
+        [result] = await call_with_retries(partial(self._store_jobs, [job]), self._get_timeout_s())
         self._is_quiet = self._batch_count == batch_count
         return result
 
@@ -65,13 +67,14 @@ class SendBatches(Generic[J, R]):
         A job whose future is cancelled is left out of all calls that have not begun.
         """
         loop = asyncio.get_running_loop()
-        key = loop, destination  # a fork inherits the open batches of a loop that does not run there
+        timeout_s = self._get_timeout_s()
+        key = loop, destination, timeout_s  # a fork inherits the open batches of a loop that does not run there
         batch = self._open_batches.get(key)
         if batch is None or len(batch.sends) == JOBS_PER_CALL_MAX or batch.nbytes + nbytes > BATCH_BYTES_MAX:
             batch = Batch()
             self._open_batches[key] = batch
             self._batch_count += 1
-            task = self._tasks.start(self._send_batch(key, batch))
+            task = self._tasks.start(self._send_batch(key, batch, timeout_s))
             task.add_done_callback(partial(self._abandon, key, batch))
         future: asyncio.Future[R] = loop.create_future()
         batch.sends.append((job, future))
@@ -80,11 +83,11 @@ class SendBatches(Generic[J, R]):
 
     async def wait_for_batches(self) -> None:
         """Wait until the batches that exist now have ended."""
-        await self._tasks.wait(self._timeout_s)
+        await self._tasks.wait(self._get_timeout_s())
 
-    async def _send_batch(self, key: Hashable, batch: Batch[J, R]) -> None:
+    async def _send_batch(self, key: Hashable, batch: Batch[J, R], timeout_s: float) -> None:
         self._close(key, batch)
-        await self._store_with_retries(batch.sends)
+        await self._store_with_retries(batch.sends, timeout_s)
         is_last_batch = len(self._tasks) == 1  # otherwise the next job could overtake one that has not begun
         self._is_quiet = is_last_batch and len(batch.sends) == 1
 
@@ -100,17 +103,17 @@ class SendBatches(Generic[J, R]):
             for _, future in batch.sends:
                 future.cancel()
 
-    async def _store_with_retries(self, sends: list[tuple[J, asyncio.Future[R]]]) -> None:
+    async def _store_with_retries(self, sends: list[tuple[J, asyncio.Future[R]]], timeout_s: float) -> None:
         """Store jobs, and end each of their futures with a result or an error."""
         try:
-            await call_with_retries(partial(self._store_once, sends), self._timeout_s)
+            await call_with_retries(partial(self._store_once, sends, timeout_s), timeout_s)
         except Exception as error:
             for _, future in sends:
                 if not future.done():
                     future.set_exception(error)
                     future.exception()  # marks it as retrieved: its sender may be cancelled before it continues
 
-    async def _store_once(self, sends: list[tuple[J, asyncio.Future[R]]]) -> None:
+    async def _store_once(self, sends: list[tuple[J, asyncio.Future[R]]], timeout_s: float) -> None:
         """Store the jobs whose senders still wait. If they are rejected together, store each one alone.
 
         So a wrong job fails only its own send. A worker that knows no calls with many jobs rejects them, too.
@@ -124,7 +127,7 @@ class SendBatches(Generic[J, R]):
             is_retriable = isinstance(error, KafkaError) and error.retriable
             if is_retriable or len(open_sends) == 1:
                 raise
-            await asyncio.gather(*(self._store_with_retries([send]) for send in open_sends))
+            await asyncio.gather(*(self._store_with_retries([send], timeout_s) for send in open_sends))
             return
         for (_, future), result in zip(open_sends, results, strict=True):
             if not future.done():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import math
 from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -11,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.sending.app_loop import NOT_RUNNING, AppLoop
 from redbroker.app.sending.forwarded_ids import HEADER, warn_of_forwarded_id
-from redbroker.app.sending.handler_call import CURRENT_CALL, OutboxSends
+from redbroker.app.sending.handler_call import CURRENT_CALL, OutboxSends, is_in_call
 from redbroker.app.topics.app_schemas import AppSchemas
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -40,6 +41,7 @@ class RunningInstance(Protocol):
 
     connection: Connection
     producer: Producer
+    call_producer: Producer
     topics: AppTopics
     failures: list[tuple[ConsumerRecord, Exception]] | None
 
@@ -87,7 +89,7 @@ class Sender:
         self.instance: RunningInstance | None = None
         """None while the app cannot send."""
         self.late_start: LateStart | None = None
-        """Is set while an app with an outbox runs, but has not connected and prepared its topics."""
+        """Is set while the app runs, but has not connected and prepared its topics."""
         self.waiting_job_counts = Counter[str]()
         """The delayed and unique jobs that were stored, by topic. They do not pass the producer."""
         self.relayed_ids: set[bytes] = set()
@@ -147,12 +149,12 @@ class Sender:
     ) -> Sent:
         """Encode a record of a handler with the types of its topic, and `store` it.
 
-        It waits for a schema registry without a time limit, because the handler's record would fail otherwise.
+        It waits for Redis and a schema registry without a time limit, or the handler's record would fail.
         """
         if topic in self.schemas:
             await self.schemas.register(topic, without_time_limit=True)
         key_bytes, value_bytes = self.to_bytes(topic, key, value)
-        return await self.store(topic, value_bytes, key_bytes, headers, on_accepted=on_accepted)
+        return await self.store(topic, value_bytes, key_bytes, headers, on_accepted=on_accepted, is_of_call=True)
 
     async def store(
         self,
@@ -164,11 +166,14 @@ class Sender:
         timestamp_ms: int | None = None,
         *,
         on_accepted: Callable[[], object] | None = None,
+        is_of_call: bool = False,
     ) -> Sent:
         """Send a record of bytes and wait until it is stored, or add it to the transaction of the handler that runs.
 
         `on_accepted` is called as soon as the record is in the producer's buffer, where later records cannot overtake
         it. It is not called if the record first has to wait for space or for its topic, or joins a transaction.
+
+        Within a handler or job, and with `is_of_call`, it waits for Redis without a time limit.
 
         If a topic of the app was deleted, it is created again. Raises `DeliveryError` if the record cannot be stored,
         and RuntimeError if the app does not run.
@@ -187,7 +192,7 @@ class Sender:
             return await results.add(record)
         if self.late_start is not None:
             await self._hold_until_started(ProducerRecord(topic, value, key, headers, partition, timestamp_ms))
-        producer = await self._prepare_producer(topic)
+        producer = await self._prepare_producer(topic, is_of_call=is_of_call)
         timestamp = self.clock.timestamp_ms() if timestamp_ms is None else timestamp_ms
         try:
             if on_accepted is not None and self.engine.topics.get(topic) is not None:
@@ -206,7 +211,7 @@ class Sender:
             if error.code is not ErrorCode.UNKNOWN_TOPIC_OR_PARTITION or self.engine.topics.get(topic) is not None:
                 raise
         # The send has failed because the topic was deleted. Create it again, and send once more.
-        producer = await self._prepare_producer(topic)
+        producer = await self._prepare_producer(topic, is_of_call=is_of_call)
         return await producer.send(topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp)
 
     async def encode(self, topic: str, value: Any, *, key: Any = None, headers: Any = ()) -> EncodedRecord:
@@ -260,7 +265,7 @@ class Sender:
             return
         setting = ""
         if timeout_s is None:
-            timeout_s = self.config.delivery_timeout_ms / 1000
+            timeout_s = math.inf if is_in_call() else self.config.delivery_timeout_ms / 1000
             setting = "delivery_timeout_ms"
         await self.calls.run_async(partial(late_start.wait_for_call, timeout_s, setting))
 
@@ -271,8 +276,8 @@ class Sender:
         except KafkaError as error:
             raise DeliveryError(error.code, error.message, record) from None
 
-    async def _prepare_producer(self, topic: str) -> Producer:
-        """Return the app's producer, after creating `topic` again if it is one of the app and was deleted.
+    async def _prepare_producer(self, topic: str, *, is_of_call: bool = False) -> Producer:
+        """Return the caller's producer, after creating `topic` again if it is one of the app and was deleted.
 
         Raises RuntimeError if the app does not run.
         """
@@ -281,4 +286,4 @@ class Sender:
             raise RuntimeError(NOT_RUNNING)
         if instance.connection.engine.topics.get(topic) is None:
             await instance.topics.create_again(topic)
-        return instance.producer
+        return instance.call_producer if is_of_call or is_in_call() else instance.producer

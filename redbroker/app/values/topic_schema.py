@@ -16,7 +16,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Any
 
-from redbroker.app.sending.handler_call import CURRENT_CALL
+from redbroker.app.sending.handler_call import CURRENT_CALL, pause_time_limit
 from redbroker.app.values.missing_tags import build_tag_check
 from redbroker.app.values.plain_values import converter_for
 from redbroker.app.values.schema_conversions import build_conversions
@@ -44,8 +44,6 @@ LAG_S = 10.0
 """A server of a registry may not know a new id for this time."""
 REJECTED_S = 5.0
 """After this time, a schema that the registry has rejected is offered again."""
-PAUSED_LIMITS: dict[asyncio.Timeout, tuple[float, int]] = {}
-"""By time limit of a handler: the time that is left, and how many of its sends wait for a registry."""
 FORMATS = ("AVRO", "PROTOBUF", "JSON")
 
 
@@ -127,7 +125,8 @@ class TopicSchema:
         # There is nothing to do if it is registered, if the app has not started, or if this process only reads.
         if self._id_prefix is not None or self._readers is None or self._schema._text is None:
             return
-        with _without_time_limit() as in_handler, waiting_for_registry():
+        in_handler = CURRENT_CALL.get() is not None
+        with pause_time_limit(), waiting_for_registry():
             try:
                 async with timeout(None if in_handler else within_s), self._register_lock:
                     if self._id_prefix is None and time.monotonic() - self._rejected_s > REJECTED_S:
@@ -318,40 +317,3 @@ def _ignore_exception(task: asyncio.Task[None]) -> None:
     """Retrieve the exception of a task, so that asyncio does not log it."""
     if not task.cancelled():
         task.exception()
-
-
-@contextlib.contextmanager
-def _without_time_limit() -> Iterator[bool]:
-    """During the block, stop the clock of the current handler's `timeout_s`. Yields whether a handler runs.
-
-    Several sends of one handler can be in such a block at once. `PAUSED_LIMITS` counts them, and keeps the time that
-    the handler has left. Its clock continues when the last of them leaves its block.
-    """
-    call = CURRENT_CALL.get()
-    loop = asyncio.get_running_loop()
-    limit = None if call is None else call.limit
-    if limit is None:
-        yield call is not None
-        return
-    deadline_s = limit.when()
-    if limit in PAUSED_LIMITS:
-        left_s, waiting_sends = PAUSED_LIMITS[limit]
-    elif limit.expired() or deadline_s is None:  # there is nothing to pause
-        yield True
-        return
-    else:
-        left_s = deadline_s - loop.time()
-        waiting_sends = 0
-    PAUSED_LIMITS[limit] = left_s, waiting_sends + 1
-    # `reschedule` raises if the handler has ended already, and this send comes from a task that it has started.
-    with contextlib.suppress(RuntimeError):
-        limit.reschedule(None)
-    try:
-        yield True
-    finally:
-        _, waiting_sends = PAUSED_LIMITS.pop(limit)
-        if waiting_sends > 1:
-            PAUSED_LIMITS[limit] = left_s, waiting_sends - 1
-        else:
-            with contextlib.suppress(RuntimeError):
-                limit.reschedule(loop.time() + left_s)

@@ -378,6 +378,12 @@ class Producer:
 
     # --- inside ------------------------------------------------------------------------------------------------
 
+    async def _count_in(self, other: Producer) -> None:
+        """Let another open producer count and report the records of this one."""
+        self._state.sent = other._state.sent
+        self._state.failed = other._state.failed
+        await self._reporter.stop()
+
     def _count_writes(self) -> dict[Flow, int]:
         """Return the stored records of each topic. One that has only rejected records has 0."""
         return {Flow(topic): self._state.sent[topic] for topic in {*self._state.sent, *self._state.failed}}

@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from redbroker import RedBroker
-from redbroker.app.handlers.result_sender import AHEAD_S, PendingResult, ResultSender
+from redbroker.app.handlers.result_sender import AHEAD_S
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.connection import Connection
-from redbroker.client.errors import DeliveryError
 from redbroker.client.producer.partition_queue import PartitionQueue
 from redbroker.engine.log.log import Append
-from tests.support.reading import FIRST, orders, reader, values
+from tests.support.reading import orders, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
 
@@ -27,15 +25,11 @@ TIMEOUT_S = 3
 
 
 class Billing:
-    """An app whose handler returns the value of its record. Its results are rejected until `is_rejecting` is false.
-
-    So are the records of other topics in `rejected_topics`.
-    """
+    """An app whose handler returns the value of its record. Its results are rejected until `is_rejecting` is false."""
 
     def __init__(self, url: str, monkeypatch: pytest.MonkeyPatch, *, returns_all: bool = True) -> None:
         self.charged: list[bytes] = []
         self.is_rejecting = True
-        self.rejected_topics = {"receipts"}
         self.app = RedBroker(url, delivery_timeout_ms=TIMEOUT_S * 1000, retry_backoff_max_ms=100, retry_backoff_ms=1)
         self.app.topic("receipts", value=bytes, partitions=1)
 
@@ -48,7 +42,7 @@ class Billing:
         append = PartitionQueue._append
 
         def reject_receipts(queue: PartitionQueue, entry: Append) -> asyncio.Future[Any]:
-            if queue.topic.name not in self.rejected_topics or not self.is_rejecting:
+            if queue.topic.name != "receipts" or not self.is_rejecting:
                 return append(queue, entry)
             reply = asyncio.get_running_loop().create_future()
             reply.set_result(KafkaError(ErrorCode.NOT_ENOUGH_REPLICAS, "A replica is missing."))
@@ -80,8 +74,8 @@ async def test_handlers_stop_soon_after_a_result_that_cannot_be_stored(
     assert billing.charged == NUMBERS
 
 
-@pytest.mark.parametrize("timeouts", [1, 2])
-async def test_each_time_limit_fails_one_record_and_the_other_results_keep_their_order(
+@pytest.mark.parametrize("timeouts", [1, 20])
+async def test_no_time_limit_fails_a_record_and_the_results_keep_their_order(
     valkey: Server, connection: Connection, monkeypatch: pytest.MonkeyPatch, timeouts: int
 ) -> None:
     await orders(connection, *NUMBERS)
@@ -91,48 +85,6 @@ async def test_each_time_limit_fails_one_record_and_the_other_results_keep_their
         await asyncio.sleep(timeouts * TIMEOUT_S + 1)
         billing.is_rejecting = False
         await billing.wait_until_all_are_done()
-        assert billing.count("dead") == timeouts
-        assert await values(receipts, len(NUMBERS) - timeouts) == NUMBERS[timeouts:]
+        assert billing.count("dead") == 0
+        assert await values(receipts, len(NUMBERS)) == NUMBERS
     assert billing.charged == NUMBERS
-
-
-async def test_no_further_record_fails_while_a_dead_letter_cannot_be_stored(
-    valkey: Server, connection: Connection, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    await orders(connection, *NUMBERS)
-    billing = Billing(valkey.url, monkeypatch)
-    billing.rejected_topics.add("orders.dlq")
-    async with billing.app, reader(connection, "receipts") as receipts:
-        await until(lambda: bool(billing.charged))
-        await asyncio.sleep(20 * TIMEOUT_S)
-        assert len(billing.charged) <= AHEAD_S / HANDLER_S + 2
-        billing.is_rejecting = False
-        await billing.wait_until_all_are_done()
-        assert billing.count("dead") == 1
-        assert await values(receipts, len(NUMBERS) - 1) == NUMBERS[1:]
-    assert billing.charged == NUMBERS
-
-
-async def test_a_result_that_has_overtaken_an_earlier_one_is_stored_again_after_it() -> None:
-    attempts = []
-    stored = []
-
-    class LosingSender:
-        async def send(self, topic: str, value: str, **options: Any) -> SimpleNamespace:
-            attempts.append(value)
-            await asyncio.sleep(AHEAD_S / 10)
-            if value == "late" and attempts.count(value) == 1:
-                raise DeliveryError(ErrorCode.REQUEST_TIMED_OUT, "Not stored in time.", record=cast(Any, None))
-            stored.append(value)
-            return SimpleNamespace(partition=1 if value == "elsewhere" else 0)
-
-    results = ResultSender(cast(Any, LosingSender()), lambda: asyncio.sleep(0), resends=True)
-    results.start_next_handler = lambda: None
-
-    async def send(value: str) -> None:
-        result = PendingResult(FIRST)
-        await results.send(result, "receipts", value, key=None)
-        results.end(result)
-
-    await asyncio.gather(*map(send, ("first", "late", "elsewhere", "newest")))
-    assert stored == ["first", "elsewhere", "newest", "late", "newest"]

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import itertools
 import json
 import os
 import signal
 import sys
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from typing import Any
 
 import pytest
@@ -15,6 +18,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from redbroker import Context, RedBroker, Retry
+from redbroker.app.outbox.database_probe import DatabaseProbe
 from tests.support.outbox_service import column, django_database
 from tests.support.postgres import INITDB, Postgres, connect
 from tests.support.servers import Server, free_port
@@ -369,3 +373,163 @@ async def test_with_django(valkey: Server, postgres: Postgres, url: sa.URL, engi
     assert await service.wait() == 0
     engine.dispose()
     assert column(engine, INVOICES) == [0, 1, 2]
+
+
+FULL_DISK = """CREATE FUNCTION fill_rows() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE disk_full; END $$;
+CREATE FUNCTION fill_tables() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE disk_full; END $$;
+CREATE TRIGGER no_rows BEFORE INSERT ON invoices EXECUTE FUNCTION fill_rows();
+CREATE EVENT TRIGGER no_tables ON ddl_command_start WHEN TAG IN ('CREATE TABLE AS') EXECUTE FUNCTION fill_tables()"""
+MISHAPS = {
+    "rejected login": ("ALTER ROLE {0} NOLOGIN", "ALTER ROLE {0} LOGIN"),
+    "no permission": ("REVOKE CONNECT ON DATABASE {0} FROM PUBLIC", "GRANT CONNECT ON DATABASE {0} TO PUBLIC"),
+    "read-only": ("ALTER ROLE {0} SET default_transaction_read_only = on", "ALTER ROLE {0} RESET ALL"),
+    "full disk": (FULL_DISK, "DROP FUNCTION fill_rows, fill_tables CASCADE"),
+    "statement_timeout": ("BEGIN; ALTER ROLE {0} SET statement_timeout = 300; COMMIT; BEGIN; LOCK invoices", "COMMIT"),
+    "lock_timeout": ("BEGIN; ALTER ROLE {0} SET lock_timeout = 50; COMMIT; BEGIN; LOCK invoices", "COMMIT"),
+}
+
+
+@pytest.fixture
+def shop_url(postgres: Postgres, url: sa.URL) -> sa.URL:
+    """The URL of an ordinary role, which has the name of the database."""
+    alter(postgres, f"CREATE ROLE {url.database} LOGIN IN ROLE pg_read_all_data, pg_write_all_data")
+    return url.set(username=url.database)
+
+
+@contextlib.contextmanager
+def suffer(postgres: Postgres, engine: sa.Engine, mishap: str) -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        if mishap == "down":
+            engine.dispose()
+            postgres.stop()
+            stack.callback(postgres.start)
+        else:
+            begin, end = (sql.format(engine.url.database) for sql in MISHAPS[mishap])
+            db = stack.enter_context(engine.connect().execution_options(isolation_level="AUTOCOMMIT"))
+            db.exec_driver_sql(begin)
+            stack.callback(db.exec_driver_sql, end)
+        yield
+
+
+async def check_that_records_wait(valkey: Server, database: Any, mishap: AbstractContextManager[None]) -> Billing:
+    billing = Billing(valkey.url, database, has_option=True)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(dispose, database)
+        with mishap:
+            await stack.enter_async_context(billing.app)
+            await billing.send(0, 1)
+            await until(lambda: billing.health["dead"] or (billing.health["outage"] or {}).get("seconds", 0) > 1)
+        await until(lambda: billing.health["handled"] + billing.health["dead"] == 2)
+        assert billing.health["dead"] == 0
+    return billing
+
+
+@each_driver
+@pytest.mark.parametrize("mishap", [mishap for mishap in MISHAPS if mishap != "read-only"])
+async def test_records_wait_whatever_keeps_the_database_from_serving(
+    valkey: Server, postgres: Postgres, shop_url: sa.URL, engine: sa.Engine, mishap: str
+) -> None:
+    billing = await check_that_records_wait(valkey, create_engine(shop_url), suffer(postgres, engine, mishap))
+    assert sorted(column(engine, INVOICES)) == [0, 1]
+    if mishap == "full disk":
+        assert billing.calls == [0, 0, 1]  # a probe that only reads would have let it run again and again
+
+
+@pytest.mark.parametrize("driver", ["asyncpg"])
+@pytest.mark.parametrize(
+    ("options", "mishap"),
+    [({"target_session_attrs": "read-write"}, "read-only"), ({"command_timeout": 0.2}, "statement_timeout")],
+)
+async def test_records_wait_after_errors_that_only_asyncpg_has(
+    valkey: Server, postgres: Postgres, shop_url: sa.URL, engine: sa.Engine, options: dict[str, Any], mishap: str
+) -> None:
+    database = create_engine(shop_url, connect_args=options)
+    await check_that_records_wait(valkey, database, suffer(postgres, engine, mishap))
+
+
+@each_driver
+@pytest.mark.parametrize("error", ["query_canceled", "disk_full USING MESSAGE = 'could not write to base/pgsql_tmp/1'"])
+async def test_a_record_that_alone_exceeds_a_limit_is_a_dead_letter(valkey: Server, database: Any, error: str) -> None:
+    billing = Billing(valkey.url, database, has_option=True)
+    billing.extra[0] = f"DO $$ BEGIN RAISE {error}; END $$"
+    async with billing.app:
+        await billing.send(*range(40))
+        await until(lambda: (billing.health["dead"], billing.health["handled"]) == (1, 39))
+
+
+@each_driver
+async def test_ordinary_errors_cost_no_probe(valkey: Server, database: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(DatabaseProbe, "can_serve")
+    billing = Billing(valkey.url, database, has_option=True)
+    billing.extra = {0: "SELECT 1 / 0", 1: "INSERT INTO invoices (id) VALUES (NULL)", 2: "SELECT :missing"}
+    async with billing.app:
+        await billing.send(0, 1, 2)
+        await until(lambda: billing.health["dead"] == 3)
+
+
+CHILD_SERVICE = """
+import asyncio, json, logging, sys
+from redbroker import RedBroker, Retry
+
+logging.basicConfig(level=logging.INFO)
+INSERT = "INSERT INTO invoices (number) VALUES (1)"
+if sys.argv[1].startswith("{"):
+    import django.conf, django.db
+    django.conf.settings.configure(DATABASES={"default": json.loads(sys.argv[1])})
+    django.setup()
+    database = "default"
+    def write():
+        django.db.connection.cursor().execute(INSERT)
+elif "asyncpg" in sys.argv[1]:
+    from sqlalchemy.ext.asyncio import create_async_engine
+    from sqlalchemy import NullPool
+    database = create_async_engine(sys.argv[1], poolclass=NullPool)
+    async def write():
+        async with database.begin() as db:
+            await db.exec_driver_sql(INSERT)
+else:
+    from sqlalchemy import create_engine
+    database = create_engine(sys.argv[1])
+    def write():
+        with database.begin() as db:
+            db.exec_driver_sql(INSERT)
+
+app = RedBroker(sys.argv[2])
+app.inbox(database)
+
+@app.queue("bills", retry=Retry(attempts=2, backoff_s=0.01)).function(own_process=True, result=True)
+def bill():
+    return write()
+
+async def main():
+    async with asyncio.timeout(60), app:
+        result = asyncio.create_task((await bill.send()).result(timeout_s=60))
+        while not result.done() and (app.health()["queues"][0]["outage"] or {}).get("seconds", 0) < 1:
+            await asyncio.sleep(0.02)
+        print("waiting", flush=True)
+        await result
+        assert app.health()["queues"][0]["retried"] == 0
+
+asyncio.run(main())
+"""
+QUICK_CASES = [("asyncpg", "down"), ("psycopg", "read-only"), ("django", "read-only")]
+CHILD_CASES = [
+    pytest.param(*case, marks=() if case in QUICK_CASES else pytest.mark.long)
+    for case in itertools.product(["asyncpg", "psycopg", "django"], ["down", *MISHAPS])
+]
+
+
+@pytest.mark.parametrize(("client", "mishap"), CHILD_CASES)
+async def test_a_job_in_a_child_process_waits(
+    valkey: Server, postgres: Postgres, shop_url: sa.URL, engine: sa.Engine, client: str, mishap: str
+) -> None:
+    database = str(shop_url.set(drivername=f"postgresql+{client}"))
+    if client == "django":
+        database = json.dumps(django_database(shop_url) | {"USER": shop_url.username})
+    with suffer(postgres, engine, mishap):
+        arguments = "-c", CHILD_SERVICE, database, valkey.url
+        service = await asyncio.create_subprocess_exec(sys.executable, *arguments, stdout=asyncio.subprocess.PIPE)
+        assert service.stdout is not None
+        assert await service.stdout.readline() == b"waiting\n"
+    assert await service.wait() == 0
+    assert column(engine, INVOICES) == [1]

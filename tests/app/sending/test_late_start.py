@@ -376,3 +376,34 @@ async def test_without_an_outbox_the_start_waits_for_the_redis_of_a_worker(redis
         assert not running.done()
         await asyncio.to_thread(redis.start)
         await running
+
+
+@pytest.mark.parametrize("way", ["sending", "lifespan", "own lifespan"])
+async def test_a_web_server_without_an_outbox_starts_and_sends_later(redis, way) -> None:
+    app = RedBroker(redis.url)
+    clicks = app.topic("clicks", value=str)
+    if way == "own lifespan":
+        signal.signal(signal.SIGTERM, lambda *_: None)  # as uvicorn does
+    async with asyncio.timeout(30), app.sending() if way == "own lifespan" else getattr(app, way)(object()):
+        assert app.health()["waiting"]
+        sending = asyncio.create_task(clicks.send("home"))
+        await asyncio.to_thread(redis.start)
+        assert (await sending).offset == 0
+
+
+async def test_mistakes_end_the_start_of_a_web_server(redis) -> None:
+    redis.password = "right"
+    redis.start()
+    for url, problem in (("redis://127.0.0.1:port", "storage_url"), (redis.url.replace("right", "wrong"), "password")):
+        with pytest.raises((SettingsError, KafkaError), match=problem):
+            async with RedBroker(url).sending(object()):
+                pass
+
+
+async def test_a_script_without_an_outbox_does_not_go_on_without_redis(redis) -> None:
+    app = RedBroker(redis.url, max_block_ms=100)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0.5), app.sending():
+            pytest.fail("The script has started.")
+    with pytest.raises(KafkaError, match="No Redis master"):
+        await asyncio.to_thread(app.blocking.send, "clicks", "home")

@@ -33,7 +33,7 @@ class Store:
     def __init__(self) -> None:
         self.calls: list[list[int]] = []
         self.is_down = False
-        self.batches = SendBatches(self.store, timeout_s=10)
+        self.batches = SendBatches(self.store, get_timeout_s=lambda: 10)
 
     async def store(self, numbers: list[int]) -> list[int]:
         self.calls.append(numbers)

@@ -23,6 +23,7 @@ from redbroker import (
     SerializationError,
     SettingsError,
 )
+from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.app.values import topic_schema
 from redbroker.schemas.registry import Registry
 from tests.support.apps import instance_of
@@ -268,17 +269,18 @@ async def test_the_time_limit_of_a_synchronous_handler_stops_during_the_wait(
 ) -> None:
     app = app_of(valkey, registry)
     orders = app.topic("orders", value=Order, value_schema=Avro(ORDER), partitions=1)
+    calls = []
 
     @app.topic("ids", value=int).subscribe(group="a", timeout_s=60)
     def send(id: int) -> None:
+        calls.append(CURRENT_CALL.get())
         orders.blocking.send(Order(id, 5))
 
     seen = collect(app, "orders")
     registry.fault = "hang"
     async with app:
         await app.send("ids", 1)
-        await until(lambda: topic_schema.PAUSED_LIMITS)
-        assert [limit.when() for limit in topic_schema.PAUSED_LIMITS] == [None]
+        await until(lambda: calls and calls[0].limit._timer.when() is None)
         registry.fault = None
         await until(lambda: seen)
     assert seen == [Order(1, 5)]
@@ -331,7 +333,6 @@ async def test_the_time_limit_waits_for_the_last_of_several_sends(valkey: Server
         await app.send("ids", 1)
         await until(lambda: seen or instance_of(app).failure, 60)
     assert seen == [Order(1, 5)]
-    assert not topic_schema.PAUSED_LIMITS
 
 
 @pytest.mark.parametrize("error", [SystemExit(1), asyncio.CancelledError()])

@@ -11,15 +11,18 @@ import socket
 from collections.abc import Callable
 from typing import Any
 
+from redbroker.app.calls.database_errors import DatabaseError
 from redbroker.app.calls.log_fields import log_fields
-from redbroker.app.calls.processes.failures import rebuild
+from redbroker.app.calls.processes.failures import Failure, rebuild
 from redbroker.app.calls.processes.forking import describe_exit
 from redbroker.app.calls.processes.logs import emit_in_app
 from redbroker.app.calls.processes.messages import Message, encode, receive
 from redbroker.app.calls.processes.programs import kill_with_programs
-from redbroker.app.calls.processes.soft_limit import interrupt_child
+from redbroker.app.calls.processes.soft_limit import SoftTimer, interrupt_child
 from redbroker.app.calls.processes.template import Template, TemplateError
 from redbroker.app.calls.result_waits import ON_RESULT_WAIT
+from redbroker.app.sending.handler_call import CURRENT_CALL
+from redbroker.app.sending.time_limit import TimeLimit
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.timeouts import timeout
@@ -54,7 +57,7 @@ class Child:
         self._has_ended = False
         self._is_logging = False
         self._is_interrupted = False
-        self._soft_timer: asyncio.TimerHandle | None = None
+        self._soft_limit: TimeLimit | None = None
         self._call_count = 0
         self._template = template
         self._context = contextvars.copy_context()
@@ -131,16 +134,33 @@ class Child:
             raise
         finally:
             self._on_progress = None
-            if self._soft_timer is not None:
-                self._soft_timer.cancel()
+            if self._soft_limit is not None:
+                self._soft_limit.pause()  # for good
+                self._soft_limit = None
         if not self._response.done():
             raise self.lifetime.result()
         kind, value, is_last = self._response.result()
         # With `is_last`, the child asks to be ended, and takes no more calls.
         self._is_idle = not is_last and not self._is_interrupted
         if kind == "raised":
-            raise rebuild(value)
+            raise self._rebuild_error(value)
         return value
+
+    def _rebuild_error(self, failure: Failure) -> BaseException:
+        """Return the exception of a call. Retire the child if it may keep connections to a former primary database."""
+        error = rebuild(failure)
+        if DatabaseError(error).is_read_only:
+            self._is_idle = False
+        return error
+
+    def _count_sends(self, call_number: int, change: int) -> None:
+        """Report to both time limits that a send of the child begins or ends."""
+        if call_number != self._call_count:  # a thread can outlive its call
+            return
+        if call := self._context.get(CURRENT_CALL):
+            call.count_sends(change)
+        if self._soft_limit is not None:
+            self._soft_limit.count_sends(change)
 
     def _interrupt(self) -> None:
         """Make the running function raise SoftTimeout.
@@ -235,7 +255,10 @@ class Child:
                 if self._on_progress is not None:
                     self._on_progress(content[0])
             elif kind == "soft_limit":
-                self._soft_timer = asyncio.get_running_loop().call_later(content[0], self._interrupt)
+                [seconds] = content
+                self._soft_limit = TimeLimit(SoftTimer(seconds, self._interrupt), seconds)
+            elif kind == "sends":
+                self._count_sends(*content)
             elif kind == "result_wait":
                 call_number, *wait = content
                 report = self._context.get(ON_RESULT_WAIT)

@@ -19,6 +19,7 @@ from redbroker.app.calls.processes.inherited import flush_output
 from redbroker.app.calls.processes.logs import forward_to_app
 from redbroker.app.calls.processes.messages import read, send
 from redbroker.app.calls.processes.progress import Progress
+from redbroker.app.calls.processes.sends import COUNT_SENDS
 from redbroker.app.calls.processes.soft_limit import SOFT_LIMIT, SoftLimit
 from redbroker.app.calls.result_waits import ON_RESULT_WAIT
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -85,7 +86,8 @@ def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket
         progress = Progress(calls)
         call_count += 1
         SOFT_LIMIT.set(SoftLimit(calls))
-        ON_RESULT_WAIT.set(functools.partial(_send_result_wait, calls, pid, call_count))
+        ON_RESULT_WAIT.set(functools.partial(_report_wait, calls, pid, "result_wait", call_count))
+        COUNT_SENDS.set(functools.partial(_report_wait, calls, pid, "sends", call_count))
         try:
             value = contextvars.copy_context().run(_call, function, progress, *call)
             kind = "returned"
@@ -107,11 +109,11 @@ def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket
         del message, call, value  # they may be large, and the next call may not come soon
 
 
-def _send_result_wait(calls: socket.socket, pid: int, call_number: int, *wait: str) -> None:
-    """Report to the app that a call begins or ends a wait for the result of a job."""
+def _report_wait(calls: socket.socket, pid: int, kind: str, call_number: int, *wait: object) -> None:
+    """Report to the app that a call begins or ends a wait: for the result of a job, or for a send."""
     if os.getpid() == pid:  # if the job has forked again, only the child itself may use the socket
         with contextlib.suppress(OSError):  # the app has died
-            send(calls, "result_wait", call_number, *wait)
+            send(calls, kind, call_number, *wait)
 
 
 def _call(

@@ -13,6 +13,7 @@ import pickle
 import sys
 from typing import Any, NamedTuple
 
+from redbroker.app.calls.database_errors import get_state
 from redbroker.base.tracebacks import Line, build_traceback, list_lines
 
 BYTES_MAX = 1 << 20
@@ -48,6 +49,9 @@ class Failure(NamedTuple):
 def describe(error: BaseException, depth: int = CAUSES_MAX) -> Failure:
     """Convert an exception in the child to a `Failure`, with its causes and members up to `depth` levels deep."""
     attributes = {name: _pickle_if_small(value) for name, value in vars(error).items()}
+    with contextlib.suppress(Exception):  # drivers keep it in the class, which the app may not have imported
+        if state := get_state(error):
+            attributes.setdefault("sqlstate", _pickle_if_small(state))
     classes = tuple(_identify_class(base) for base in type(error).__mro__ if issubclass(base, BaseException))
     text = to_string(error)[:BYTES_MAX]
     cause = None

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterator
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
@@ -17,6 +18,9 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
+
+COUNT_SENDS = ContextVar[Callable[[int], None]]("redbroker_count_sends")
+"""Reaches `TimeLimit.count_sends` in the app, which keeps the time for its child."""
 
 
 class ChildCall(HandlerCall):
@@ -40,9 +44,11 @@ class ChildCall(HandlerCall):
 
 
 @contextlib.contextmanager
-def track_child_sends(job: Any) -> Iterator[None]:
+def track_child_sends(job: Any, *, has_time_limit: bool) -> Iterator[None]:
     """Track what the block sends. At its end, wait until all is stored, also what was sent without `await`."""
     call = ChildCall(job)
+    if has_time_limit:
+        call.count_sends = COUNT_SENDS.get()
     token = CURRENT_CALL.set(call)
     try:
         yield

@@ -6,13 +6,14 @@ as a regular expression does, and the function may use `signal.alarm` itself.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import logging
 import os
 import signal
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from types import FrameType
@@ -76,6 +77,34 @@ SOFT_LIMIT = ContextVar[SoftLimit]("redbroker_soft_limit")
 def limit_child_call(seconds: float) -> AbstractContextManager[None]:
     """Return a block for the current call of a child, in which SoftTimeout is raised after `seconds`."""
     return SOFT_LIMIT.get().enforce(seconds)
+
+
+class SoftTimer:
+    """Keeps the time of a soft limit in the app, and then calls `on_expiry`. It is the `Timer` of a `TimeLimit`."""
+
+    def __init__(self, seconds: float, on_expiry: Callable[[], None]) -> None:
+        self._on_expiry = on_expiry
+        self._loop = asyncio.get_running_loop()
+        self._handle: asyncio.TimerHandle | None = None
+        self._end_s: float | None = None
+        self._has_expired = False
+        self.reschedule(self._loop.time() + seconds)
+
+    def when(self) -> float | None:
+        return self._end_s
+
+    def reschedule(self, when: float | None) -> None:
+        if self._handle is not None:
+            self._handle.cancel()
+        self._end_s = when
+        self._handle = None if when is None else self._loop.call_at(when, self._expire)
+
+    def expired(self) -> bool:
+        return self._has_expired
+
+    def _expire(self) -> None:
+        self._has_expired = True
+        self._on_expiry()
 
 
 def interrupt_child(pid: int) -> None:
