@@ -25,13 +25,18 @@ inhibit_rules:
   - source_matchers: [system=redbroker, alertname=AppDown]
     target_matchers:
       - system=redbroker
-      - alertname=~"GroupLagsBehind|GroupStandsStill|QueueFallsBehind|GroupRebalancesOften|AppLagsBehind"
+      - alertname=~"GroupLagsBehind|GroupStandsStill|QueueFallsBehind|GroupRebalancesOften|AppKeyWaits|AppLagsBehind"
     equal: [cluster, group]
   - source_matchers: [system=redbroker, alertname=AppDown]
     target_matchers:
       - system=redbroker
       - alertname=~"AppUnhealthy"
     equal: [cluster, instance]
+  - source_matchers: [system=redbroker, alertname=AppKeyWaits]
+    target_matchers:
+      - system=redbroker
+      - alertname=~"GroupLagsBehind|GroupStandsStill|AppLagsBehind|AppRetriesOften"
+    equal: [cluster, group]
   - source_matchers: [system=redbroker, alertname=AppStalls]
     target_matchers:
       - system=redbroker
@@ -40,7 +45,7 @@ inhibit_rules:
   - source_matchers: [system=redbroker, alertname=AppStalls]
     target_matchers:
       - system=redbroker
-      - alertname=~"GroupLagsBehind|GroupStandsStill|QueueFallsBehind|GroupRebalancesOften|AppLagsBehind|AppRetriesOften"
+      - alertname=~"GroupLagsBehind|GroupStandsStill|QueueFallsBehind|GroupRebalancesOften|AppKeyWaits|AppLagsBehind|AppRetriesOften"
     equal: [cluster, group]
   - source_matchers: [system=redbroker, alertname=AppStalls, group=""]
     target_matchers:
@@ -97,7 +102,7 @@ inhibit_rules:
   - source_matchers: [system=redbroker, alertname=RedisDown]
     target_matchers:
       - system=redbroker
-      - alertname=~"WorkersMissing|CopyMissing|NoSpareCopy|ReplicasTooSlow|RequestErrors|ProduceSlow|GroupLagsBehind|GroupStandsStill|QueueFallsBehind|JobRunsTooLong|TransactionOpenTooLong|GroupRebalancesOften|CompactionFails|TierBehind|MetricsStale|AppDown|AppUnhealthy|OutboxBehind|AppLagsBehind|StreamsLagBehind|AppRetriesOften|AppCannotSend"
+      - alertname=~"WorkersMissing|CopyMissing|NoSpareCopy|ReplicasTooSlow|RequestErrors|ProduceSlow|GroupLagsBehind|GroupStandsStill|QueueFallsBehind|JobRunsTooLong|TransactionOpenTooLong|GroupRebalancesOften|CompactionFails|TierBehind|MetricsStale|AppDown|AppUnhealthy|OutboxBehind|AppKeyWaits|AppLagsBehind|StreamsLagBehind|AppRetriesOften|AppCannotSend"
     equal: [cluster]
   - source_matchers: [system=redbroker, alertname=RedisDown]
     target_matchers:
@@ -136,7 +141,7 @@ inhibit_rules:
   - source_matchers: [system=redbroker, alertname=RedisRejectsWrites]
     target_matchers:
       - system=redbroker
-      - alertname=~"WorkersMissing|RequestErrors|ProduceSlow|GroupLagsBehind|GroupStandsStill|QueueFallsBehind|JobRunsTooLong|TransactionOpenTooLong|GroupRebalancesOften|CompactionFails|TierBehind|MetricsStale|AppDown|AppUnhealthy|OutboxBehind|AppLagsBehind|StreamsLagBehind|AppRetriesOften|AppCannotSend"
+      - alertname=~"WorkersMissing|RequestErrors|ProduceSlow|GroupLagsBehind|GroupStandsStill|QueueFallsBehind|JobRunsTooLong|TransactionOpenTooLong|GroupRebalancesOften|CompactionFails|TierBehind|MetricsStale|AppDown|AppUnhealthy|OutboxBehind|AppKeyWaits|AppLagsBehind|StreamsLagBehind|AppRetriesOften|AppCannotSend"
     equal: [cluster]
   - source_matchers: [system=redbroker, alertname=RedisRejectsWrites]
     target_matchers:

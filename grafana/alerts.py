@@ -117,6 +117,8 @@ SAME_NODE = ("node",)
 SAME_PROCESS = ("instance",)
 SAME_GROUP = ("group",)
 GROUP_CANNOT_WORK = (*redis_fails(), Cause("AppDown", SAME_GROUP), Cause("AppStalls", SAME_GROUP))
+KEY_WAITS = Cause("AppKeyWaits", SAME_GROUP)
+"""No commit passes a waiting key, so its group seems to lag or to stand still."""
 NO_OUTAGE = 'waits_for!="outage"'
 TIMEOUTS = 'cause=~"lost_lock|lost_partition"'
 LOSSES = 'cause=~"lost_lock|lost_partition|lost_commit|truncation"'
@@ -335,7 +337,7 @@ ALERTS = [
         "10m",
         "warning",
         "Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in topic {{ $labels.topic }}.",
-        causes=(*GROUP_CANNOT_WORK, Cause("GroupStandsStill", SAME_GROUP)),
+        causes=(*GROUP_CANNOT_WORK, KEY_WAITS, Cause("GroupStandsStill", SAME_GROUP)),
     ),
     Alert(
         "GroupStandsStill",
@@ -346,7 +348,7 @@ ALERTS = [
         "10m",
         "warning",
         "Group {{ $labels.group }} has lag, but has committed nothing for ten minutes.",
-        causes=GROUP_CANNOT_WORK,
+        causes=(*GROUP_CANNOT_WORK, KEY_WAITS),
     ),
     Alert(
         "QueueFallsBehind",
@@ -522,6 +524,15 @@ ALERTS = [
         causes=(*redis_fails(only=TIMEOUTS), Cause("AppUnhealthy", SAME_PROCESS, only=TIMEOUTS)),
     ),
     Alert(
+        "AppKeyWaits",
+        "max by (group, topic) (redbroker_client_waiting_key_seconds) > 240",
+        "1m",
+        "warning",
+        "A failing record of {{ $labels.topic }} has held up its key in group {{ $labels.group }} for"
+        " {{ $value | humanizeDuration }}.",
+        causes=GROUP_CANNOT_WORK,
+    ),
+    Alert(
         "AppLagsBehind",
         "max by (group, topic) (redbroker_client_lag_seconds) > 300",
         "10m",
@@ -529,6 +540,7 @@ ALERTS = [
         "Apps of group {{ $labels.group }} are {{ $value | humanizeDuration }} behind in topic {{ $labels.topic }}.",
         causes=(
             *GROUP_CANNOT_WORK,
+            KEY_WAITS,
             Cause("GroupStandsStill", SAME_GROUP),
             Cause("GroupLagsBehind", ("group", "topic")),
             Cause("QueueFallsBehind", SAME_GROUP),
@@ -564,7 +576,7 @@ ALERTS = [
         "10m",
         "warning",
         "{{ $value | humanizePercentage }} of handler calls of {{ $labels.group }} for {{ $labels.topic }} fail.",
-        causes=(*redis_fails(), Cause("AppStalls", SAME_GROUP), Cause("AppBuriesRecords", SAME_GROUP)),
+        causes=(*redis_fails(), Cause("AppStalls", SAME_GROUP), KEY_WAITS, Cause("AppBuriesRecords", SAME_GROUP)),
     ),
     Alert(
         "AppCannotSend",

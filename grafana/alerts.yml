@@ -212,6 +212,12 @@ groups:
         for: 0m
         labels: {severity: warning, system: redbroker}
         annotations: {summary: "App {{ $labels.instance }} may have run work twice: {{ $labels.cause }}.", runbook: docs/guides/runbooks.md#apprepeatswork}
+      - alert: AppKeyWaits
+        expr: "max by (group, topic) (redbroker_client_waiting_key_seconds) > 240"
+        for: 1m
+        keep_firing_for: 3m
+        labels: {severity: warning, system: redbroker}
+        annotations: {summary: "A failing record of {{ $labels.topic }} has held up its key in group {{ $labels.group }} for {{ $value | humanizeDuration }}.", runbook: docs/guides/runbooks.md#appkeywaits}
       - alert: AppLagsBehind
         expr: "max by (group, topic) (redbroker_client_lag_seconds) > 300"
         for: 10m

@@ -189,6 +189,9 @@ class Cluster(Protocol):
         Kafka port, and for share groups, `planned` is ignored. `metadata` is stored with the offsets.
         """
 
+    async def give_up_record(self, group: str, topic: str, partition: int, offset: int) -> None:
+        """Ask the member in which a key waits for this record to make its last attempt. This does not wait."""
+
     async def store_rename(self, old: str, new: str) -> None:
         """Store that the group `new` continues the work of `old`. It must have got the offsets of `old` before."""
 

@@ -11,6 +11,7 @@ from redbroker.admin.cluster import MovedMeanwhileError, RefusedError
 from redbroker.admin.lookups import find_topic, quote_name
 from redbroker.admin.positions import Place, PlaceError, Position, resolve_exact_offsets, resolve_position
 from redbroker.admin.reports import catalog
+from redbroker.admin.reports.done import DoneRow
 from redbroker.admin.skipped import load_skipped_metadata
 from redbroker.base.command_lines import format_command
 from redbroker.base.errors import ErrorCode, KafkaError, UsageError, suggest_similar_name
@@ -36,6 +37,16 @@ async def load_offsets(cluster: Cluster, name: str) -> Mapping[TopicPartition, i
     if report is None:
         raise await build_not_found_error(cluster, name)
     return _index_by_partition(report)
+
+
+async def load_done_notes(cluster: Cluster, name: str) -> list[DoneRow]:
+    """Return which records a group has finished after its committed offsets. Workers up to 0.10 know of none."""
+    try:
+        return await cluster.load_report(catalog.GROUP_DONE, name)
+    except KafkaError as error:
+        if error.code is not ErrorCode.UNSUPPORTED_VERSION:
+            raise
+        return []
 
 
 def _index_by_partition(report: GroupOffsets | None) -> dict[TopicPartition, int]:

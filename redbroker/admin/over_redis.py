@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, cast
 
 from redbroker.admin.caller import Caller, ThisProcess
 from redbroker.admin.cluster import Cluster, MovedMeanwhileError, QueueChange
+from redbroker.admin.giving_up import plan_give_up
 from redbroker.admin.lookups import get_topic
 from redbroker.admin.reports import ReportRequest, queues
 from redbroker.admin.reports.applications import get_application_store
 from redbroker.admin.reports.index import REPORTS
 from redbroker.admin.reports.topics import count_records_in_ranges
 from redbroker.admin.reports.transactions import wait_until_finished
+from redbroker.admin.reports.waiting_keys import format_position
 from redbroker.admin.reports.work import find_queue_of_topic
 from redbroker.admin.security import StoredSecurity
 from redbroker.base.errors import KafkaError, value_or_raise
@@ -277,6 +279,13 @@ class OverRedis(Cluster):
     async def _forget_ended_renames(self) -> None:
         with suppress(KafkaError):  # another group may be unavailable; the next deletion tries again
             await self.engine.renames.forget_ended()
+
+    async def give_up_record(self, group: str, topic: str, partition: int, offset: int) -> None:
+        row = await plan_give_up(self, group, topic, partition, offset)
+        request = {format_position(topic, partition, offset): row["member"].encode()}
+        subject = {"group": group, "topic": topic, "partition": str(partition), "offset": str(offset)}
+        async with self.caller.audit_block("give up record", **subject):
+            await self.engine.activity.store(group, "given_up", request)
 
     async def store_rename(self, old: str, new: str) -> None:
         async with self.caller.audit_block("store rename", group=old, to=new):

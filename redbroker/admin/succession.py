@@ -29,6 +29,7 @@ from redbroker.engine.groups.offsets import NO_COMMIT, UNSTABLE, Commit, parse_p
 from redbroker.engine.groups.renames import FOLLOWS, find_new_name, is_copied
 from redbroker.machines.assigned_group import AssignedGroup
 from redbroker.machines.consumer_group import ConsumerGroup, ConsumerHeartbeat
+from redbroker.machines.done_records import copy_done, parse_done
 from redbroker.machines.reconciliation import LEAVE
 from redbroker.machines.reservation import PLACEHOLDER_PREFIX, Reserve, is_placeholder
 from redbroker.machines.skipped_events import read_ledgers
@@ -67,7 +68,7 @@ class _Offsets(NamedTuple):
     """The offsets of a group in one topic."""
 
     commits: dict[TopicPartition, Commit]
-    """As the other name gets them: their metadata has only the events that the group has skipped."""
+    """As the other name gets them: their metadata has only the done records, and the skipped events."""
     copied: set[TopicPartition]
     """The partitions whose offset is marked as `FOLLOWS`."""
     entries: dict[TopicPartition, bytes]
@@ -245,7 +246,18 @@ def _is_ahead(partition: TopicPartition, old: _Offsets, new: _Offsets) -> bool:
     """Return whether the old name has handled records of a partition that the new one would handle again."""
     if partition not in new.commits:
         return True
-    return partition not in old.copied and old.commits[partition].offset > new.commits[partition].offset
+    if partition in old.copied:
+        return False
+    old_commit = old.commits[partition]
+    new_commit = new.commits[partition]
+    if old_commit.offset != new_commit.offset:
+        return old_commit.offset > new_commit.offset
+    # A waiting record holds the offset, so only the notes show progress.
+    old_done = parse_done(old_commit.offset, old_commit.metadata)
+    new_done = parse_done(new_commit.offset, new_commit.metadata)
+    if old_done is None or old_done == new_done:
+        return False
+    return new_done is None or partition in new.copied or old_done.end > new_done.end
 
 
 async def _load_offsets(engine: Engine, group: str, topic: str) -> _Offsets:
@@ -256,7 +268,8 @@ async def _load_offsets(engine: Engine, group: str, topic: str) -> _Offsets:
         offsets.entries[partition] = entry
         if partition.topic != topic or committed is NO_COMMIT:
             continue
-        metadata = ledgers[partition].encode() if partition in ledgers else ""
+        ledger = ledgers[partition].encode() if partition in ledgers else ""
+        metadata = f"{copy_done(committed.metadata)} {ledger}".strip()
         offsets.commits[partition] = Commit(*partition, committed.offset, committed.leader_epoch, metadata)
         if is_copied(committed):
             offsets.copied.add(partition)

@@ -91,4 +91,5 @@ INDEX: Mapping[int, Entry] = {
     21068: Entry("check_presence", 0, 0),
     21069: Entry("continue_group", 0, 0),
     21070: Entry("store_service_report", 0, 0),
+    21071: Entry("give_up_record", 0, 0),
 }

@@ -88,7 +88,7 @@ def describe(
     storage: StorageOption = None,
     output: FormatOption = Format.TEXT,
 ) -> None:
-    """Show a group's members, their partitions, the lag of each partition, and the group's open dead letters."""
+    """Show a group's members, their partitions with the lag of each, its waiting keys, and its open dead letters."""
     from redbroker.cli.group_view import load_description, render, watch_group
 
     is_folded = should_fold(fold, {"--format json": output is Format.JSON})
@@ -200,6 +200,24 @@ def rerun(
         topic, _, position = topic.partition(":")
     settings = load_cluster_settings(storage)
     confirm_and_rerun(settings, name, topic, position, force=force, output=output, yes=yes, dry_run=dry_run)
+
+
+@app.command("give-up")
+def give_up(
+    name: Name,
+    position: Annotated[str, typer.Argument(metavar="TOPIC:PARTITION:OFFSET", help="As `group describe` prints it.")],
+    storage: StorageOption = None,
+    output: FormatOption = Format.TEXT,
+    yes: YesOption = False,
+    dry_run: DryRunOption = False,
+) -> None:
+    """Turn the record for which a key waits into a dead letter, so that the key goes on.
+
+    The service must be running. It makes one last attempt, and stores the dead letter if that fails.
+    """
+    from redbroker.cli.give_up import confirm_and_give_up
+
+    confirm_and_give_up(load_cluster_settings(storage), name, position, output=output, yes=yes, dry_run=dry_run)
 
 
 @app.command("resend-skipped")

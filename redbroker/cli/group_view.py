@@ -12,6 +12,7 @@ from redbroker.admin.moments import format_time
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.groups import BACKLOG_KEYS, GroupSnapshot, MemberRow
 from redbroker.admin.reports.outages import OutageRow
+from redbroker.admin.reports.waiting_keys import format_position
 from redbroker.admin.services import list_processes
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.logs import escape_controls
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
 
 
 CHANGES_SHOWN = 8
+KEYS_SHOWN = 10
 
 
 async def load_description(cluster: Cluster, name: str) -> GroupSnapshot:
@@ -95,6 +97,7 @@ def render(group: GroupSnapshot, history: Sequence[str] = (), *, is_folded: bool
     outages = map(describe_outage, group.get("outages", []))
     lines: list[RenderableType] = [format_headline(group), *outages, *_describe_dead_letters(group)]
     lines += render_details(group, is_folded=is_folded)
+    lines += _render_waiting_keys(group)
     lines += _render_skipped(group["group"], group.get("skipped", []))
     if history:
         lines += ["", *history]
@@ -135,10 +138,36 @@ def render_details(group: GroupSnapshot, *, is_folded: bool = False) -> list[Ren
     return lines + _format_processes(group["members"])
 
 
+def _render_waiting_keys(group: GroupSnapshot) -> list[RenderableType]:
+    """Return the oldest waiting keys with their errors, and the command that gives up a record."""
+    rows = group.get("waiting_keys", [])[:KEYS_SHOWN]
+    if not rows:
+        return []
+    key_count = group["waiting_key_count"]
+    lines: list[RenderableType] = [
+        "",
+        f"{format_count(key_count, 'waiting key')}; the lag also counts later records that are done",
+    ]
+    for row in rows:
+        parts = [format_position(row["topic"], row["partition"], row["offset"])]
+        if row["key"] is not None:
+            parts.append(f"key {row['key']}")
+        parts.append(f"{format_count(row['records'], 'record')} for {format_duration(row['duration_s'])}")
+        if row["attempts"]:
+            parts.append(format_count(row["attempts"], "failed attempt"))
+        error = "the key and the error need the permission Read on the topic" if row["error"] is None else row["error"]
+        lines += [escape_controls("  " + "  ".join(parts)), f"    {error}"]
+    if key_count > len(rows):
+        lines.append(f"  and {key_count - len(rows):,} newer; --format json lists more")
+    command = next((row["command"] for row in rows if row["command"]), None)
+    if command is None:
+        return [*lines, "a key goes on when its error is fixed"]
+    lines.append("a key goes on when its error is fixed, or when you turn its record into a dead letter:")
+    return [*lines, _render_command(command)]
+
+
 def _render_skipped(group: str, rows: Sequence[SkippedRow]) -> list[RenderableType]:
     """Return a table of the events that a group has skipped, and the command that gives them to it."""
-    from rich.segment import Segment, Segments
-
     if not rows:
         return []
     table_rows = [
@@ -161,8 +190,14 @@ def _render_skipped(group: str, rows: Sequence[SkippedRow]) -> list[RenderableTy
     else:
         lines.append("skipping is normal. If you add a handler later, this gives it the earlier events of its type:")
         command = format_resend_command(group, ["TYPE"])
-    # As a segment, so that a narrow terminal adds no line break to the command.
-    return [*lines, Segments([Segment(f"  {escape_controls(command)}")], new_lines=True)]
+    return [*lines, _render_command(command)]
+
+
+def _render_command(command: str) -> RenderableType:
+    """Return a command as a segment, so that a narrow terminal adds no line break to it."""
+    from rich.segment import Segment, Segments
+
+    return Segments([Segment(f"  {escape_controls(command)}")], new_lines=True)
 
 
 def _format_processes(members: Sequence[MemberRow]) -> list[str]:

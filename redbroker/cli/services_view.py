@@ -106,7 +106,10 @@ def describe_link(link: LinkRow) -> str:
         parts.append("no members")
     if link["outage"] is not None:
         parts.append(f"outage for {format_duration(link['outage']['duration_s'])} ({link['outage']['reason']})")
-    if link["lag"]:
+    if keys := link.get("waiting_keys"):
+        parts.append(f"{format_count(keys['count'], 'key')} failing for up to {format_duration(keys['duration_s'])}")
+        parts.append(f"at most {link['lag'] or 0:,} waiting")
+    elif link["lag"]:
         parts.append(f"{link['lag']:,} waiting for up to {format_duration(link['lag_s'] or 0)}")
     if link["open_dead_letters"]:
         parts.append(f"{format_count(link['open_dead_letters'], 'open dead letter')} in {link['dead_letter_topic']}")

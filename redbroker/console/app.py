@@ -24,6 +24,7 @@ from redbroker.console.pages import (
     dead_letters,
     dismissing,
     find,
+    giving_up,
     group_changes,
     group_rename,
     groups,
@@ -77,8 +78,8 @@ NO_STORE = (b"cache-control", b"no-store")
 NO_MEMORY = "This page needs more memory than the console may use; fix: show fewer or smaller messages."
 
 PAGE_MODULES = (
-    acls, audit, charts, dead_letters, dismissing, find, group_changes, group_rename, groups, keys, memory, message,
-    message_rows, messages, overview, produce, queues, quotas, rerunning, resending, services, streams, topic,
+    acls, audit, charts, dead_letters, dismissing, find, giving_up, group_changes, group_rename, groups, keys, memory,
+    message, message_rows, messages, overview, produce, queues, quotas, rerunning, resending, services, streams, topic,
     topic_changes, topics, trace, transactions, users,
 )  # fmt: skip
 

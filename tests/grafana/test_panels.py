@@ -279,6 +279,7 @@ FIRING = [
     ("AppStalls", ['redbroker_streams_stalled_seconds{instance="a", step="commit"} 0+60x20'], 5),
     ("AppRepeatsWork", ['redbroker_client_reruns_total{instance="a", cause="lost_lock"} 0x5 1x20'], 8),
     ("AppRepeatsWork", ['redbroker_streams_reruns_total{instance="a", cause="truncation"} 0x5 1x20'], 8),
+    ("AppKeyWaits", ['redbroker_client_waiting_key_seconds{topic="t", group="g"} 0+60x20'], 8),
     ("AppLagsBehind", ['redbroker_client_lag_seconds{topic="t", group="g"} 0+60x40'], 30),
     ("StreamsLagBehind", ['redbroker_streams_lag_seconds{application="a"} 0+60x40'], 30),
     ("AppBuriesRecords", ['redbroker_client_records_dead_total{topic="t", group="g"} 0x5 1x20'], 8),
@@ -291,6 +292,8 @@ SILENT = [
     # a deployment, in which a member waits for the session of a killed one
     ("AppStalls", ['redbroker_client_stalled_seconds{instance="a", step="join"} 0x5 45 0x55']),
     ("AppRepeatsWork", ['redbroker_client_reruns_total{instance="a", cause="interrupted"} 0x5 1x55']),
+    # keys that each wait for a few retries
+    ("AppKeyWaits", ['redbroker_client_waiting_key_seconds{topic="t", group="g"} 15x60']),
     # a cache
     ("RedisMemoryHigh", [*FULL, CACHE]),
     ("RedisEvicts", ['redbroker_redis_evicted_keys_total{node="a"} 0+9x60', CACHE]),

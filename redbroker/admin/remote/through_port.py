@@ -132,6 +132,12 @@ class ThroughPort(TopicRequests, RecordRequests, Cluster):
                 if error := self.connection.parse_error(result, Permission.READ_GROUP, name):
                     raise error
 
+    async def give_up_record(self, group: str, topic: str, partition: int, offset: int) -> None:
+        response = await self.connection.ask(
+            "give_up_record", group_id=group, topic=topic, partition=partition, offset=offset
+        )
+        raise_if_error(response)
+
     async def store_rename(self, old: str, new: str) -> None:
         raise_if_error(await self.connection.ask("store_rename", group_id=old, new_group_id=new))
 

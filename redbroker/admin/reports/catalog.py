@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Generic, TypeVar
 if TYPE_CHECKING:
     from redbroker.admin.reports.dead_letters import DeadLetterRow
     from redbroker.admin.reports.delayed_jobs import DelayedMatches
+    from redbroker.admin.reports.done import DoneRow
     from redbroker.admin.reports.groups import GroupOffsets, GroupSnapshot
     from redbroker.admin.reports.job_sets import SetPage
     from redbroker.admin.reports.lag import LagRow
@@ -53,6 +54,10 @@ TOPIC_WORK: Report[list[WorkRow]] = Report("topic.work")
 
 # Where the type of these allows None, it means that the group or the queue does not exist.
 GROUP_DEAD_LETTERS: Report[list[DeadLetterRow]] = Report("group.dead_letters")
+GROUP_DONE: Report[list[DoneRow]] = Report("group.done")
+"""The records that are done after the committed offsets."""
+GROUP_GIVEN_UP: Report[list[str]] = Report("group.given_up")
+"""The waiting records that operators have given up. It needs the option `member`."""
 GROUP_IS_APPLICATION: Report[bool] = Report("group.is_application")
 GROUP_HIDDEN_RETRIES: Report[dict[str, int]] = Report("group.hidden_retries")
 """The number of waiting records in each retry topic that the reader may not read. It needs the option `topic`."""

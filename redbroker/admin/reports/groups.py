@@ -12,6 +12,7 @@ from redbroker.admin.reports.dead_letters import DeadLetterRow
 from redbroker.admin.reports.lag import drop_hidden_topics
 from redbroker.admin.reports.outages import OutageRow, load_outage_rows
 from redbroker.admin.reports.skipped import SkippedRow, count_skipped
+from redbroker.admin.reports.waiting_keys import WaitingKeyRow, build_key_rows, count_keys, load_reports
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.engine.groups.group_types import find_partition_owners
 from redbroker.engine.groups.maintenance import require_empty
@@ -108,6 +109,9 @@ class GroupSnapshot(TypedDict):
     """The events for whose types the group had no handler. Workers up to 0.9 do not send it."""
     outages: NotRequired[list[OutageRow]]
     """What its members wait for now. Workers up to 0.9 do not send it."""
+    waiting_keys: NotRequired[list[WaitingKeyRow]]
+    """The oldest ones of each member. Workers up to 0.10 send neither these nor their number."""
+    waiting_key_count: NotRequired[int]
     open_dead_letters: NotRequired[list[DeadLetterRow] | None]
     """Only `redbroker group describe` adds it, because that reads other topics. None if they cannot be read."""
     partitions: list[GroupPartitionRow]
@@ -167,6 +171,8 @@ async def load_snapshot(engine: Engine, request: ReportRequest) -> GroupSnapshot
     lags = {partition: value_or_raise(lag) for partition, lag in lags_or_errors.items()}
     partition_rows = _build_partition_rows(group, lags)
     member_rows = _build_member_rows(group, lags.values(), partition_rows, request)
+    key_reports = await load_reports(engine, request.name, group)
+    key_rows = build_key_rows(request.name, key_reports, request)
     return {
         "group": request.name,
         "type": group.type,
@@ -180,6 +186,8 @@ async def load_snapshot(engine: Engine, request: ReportRequest) -> GroupSnapshot
         "problem": _describe_streams_problem(engine, group, request),
         "skipped": [] if isinstance(group, ShareGroup) else await count_skipped(engine, request),
         "outages": await load_outage_rows(engine, request.name, group),
+        "waiting_keys": key_rows,
+        "waiting_key_count": count_keys(key_reports, key_rows),
         "partitions": partition_rows,
         "members": member_rows,
     }

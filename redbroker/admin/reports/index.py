@@ -10,6 +10,7 @@ from redbroker.admin.reports import (
     catalog,
     dead_letters,
     delayed_jobs,
+    done,
     groups,
     job_sets,
     lag,
@@ -23,6 +24,7 @@ from redbroker.admin.reports import (
     skipped,
     topics,
     transactions,
+    waiting_keys,
     work,
 )
 from redbroker.admin.reports.catalog import Report, Result
@@ -50,6 +52,8 @@ REPORTS: Mapping[str, Builder[object]] = dict(
         _bind(catalog.TOPIC_RESENT, topics.load_closed_offsets),
         _bind(catalog.TOPIC_WORK, work.load_work),
         _bind(catalog.GROUP_DEAD_LETTERS, dead_letters.load_group_dead_letters),
+        _bind(catalog.GROUP_DONE, done.load_done),
+        _bind(catalog.GROUP_GIVEN_UP, waiting_keys.load_given_up),
         _bind(catalog.GROUP_IS_APPLICATION, groups.is_application),
         _bind(catalog.GROUP_HIDDEN_RETRIES, work.count_hidden_retries),
         _bind(catalog.GROUP_LAG, lag.load_group_lag),

@@ -12,8 +12,10 @@ from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict, T
 import orjson
 
 from redbroker.admin.reports.applications import get_application_store, load_application
+from redbroker.admin.reports.done import DoneRow, load_done_rows
 from redbroker.admin.reports.skipped import LedgerRow, build_ledger_rows
 from redbroker.admin.reports.stream_backlog import Backlog, load_backlog
+from redbroker.admin.reports.waiting_keys import WaitingKeyRow, build_key_rows, load_reports
 from redbroker.base.errors import UsageError
 from redbroker.base.retry_topics import list_retry_stems
 from redbroker.base.types import split_into_chunks
@@ -86,6 +88,9 @@ class ProgressRow(TypedDict):
     """When `records` were loaded. Workers up to 0.9 do not send it."""
     ledgers: NotRequired[list[LedgerRow]]
     """The events that a consumer group has skipped in the topic. Workers up to 0.9 do not send it."""
+    done: NotRequired[list[DoneRow]]
+    """What is done after `commits`. Workers up to 0.10 send neither this nor the waiting keys."""
+    waiting_keys: NotRequired[list[WaitingKeyRow]]
     internal_topics: NotRequired[list[str]]
     """Those of a stream application that the reader may see, if the request has the option `times`."""
     backlog: NotRequired[Backlog]
@@ -206,17 +211,15 @@ async def _load_consumer_rows(
         return []
     skipped_ends = await engine.renames.load_skipped_ends(name)
     ledgers = build_ledger_rows(commits, request)
+    key_rows = build_key_rows(name, await load_reports(engine, name, group), request)
     rows: list[ProgressRow] = []
     for topic in topics:
         if topic.name not in read_topics:
             continue
         retry_topics = select_retry_topics_of(topic.name, name, engine.topics.all())
         readable_topics = {retry for retry in retry_topics if request.allows(Permission.READ_TOPIC, retry)}
-        offsets = [
-            (topic_name, partition, commit.offset)
-            for (topic_name, partition), commit in commits.items()
-            if topic_name == topic.name or topic_name in readable_topics
-        ]
+        own_topics = {topic.name, *readable_topics}
+        own_commits = {key: commit for key, commit in commits.items() if key.topic in own_topics}
         rows.append(
             {
                 "group": name,
@@ -225,7 +228,9 @@ async def _load_consumer_rows(
                 "members": len(group.members),
                 "is_paused": False,
                 "takes_reruns": group.type == "consumer" and await get_application_store(engine).read(name) is None,
-                "commits": offsets,
+                "commits": [(*key, commit.offset) for key, commit in own_commits.items()],
+                "done": await load_done_rows(engine, own_commits),
+                "waiting_keys": [row for row in key_rows if row["topic"] in own_topics],
                 "skipped_ends": [(key.partition, end) for key, end in skipped_ends.items() if key.topic == topic.name],
                 "has_hidden_retries": len(readable_topics) < len(retry_topics),
                 "dead_letter_topic": None,

@@ -6,6 +6,7 @@ import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 
+from redbroker.admin.reports import waiting_keys
 from redbroker.admin.reports.applications import get_application_store
 from redbroker.admin.reports.lag import LagRow, build_lag_rows
 from redbroker.admin.reports.outages import OutageRow, load_outage_rows
@@ -13,6 +14,7 @@ from redbroker.base.client_names import name_kafka_client
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
 from redbroker.engine.groups.group_types import is_subscribed
+from redbroker.engine.groups.key_reports import KeyReport
 from redbroker.engine.groups.service_reports import FRESH_MS, SeenReport, load_reports
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import gather_results
@@ -57,6 +59,7 @@ class GroupFacts(NamedTuple):
     outages: Sequence[OutageRow] = ()
     internal: frozenset[str] = frozenset()
     is_paused: bool = False
+    key_reports: Mapping[str, KeyReport] = {}
 
 
 class ServiceFacts(NamedTuple):
@@ -187,6 +190,7 @@ async def _load_group(engine: Engine, name: str, group_lag: GroupLag, now_ms: in
             if not has_left and not is_placeholder(member.id):
                 members.append(_describe_member(name, group, member, read_topics=list(lags)))
         outages = await load_outage_rows(engine, name, group)
+    has_lag = any(row["lag"] for row in lags.values())
     is_streams_group = group.type == "streams" and not isinstance(group, LaterGroup)
     streams_group: Any = group
     return GroupFacts(
@@ -194,6 +198,7 @@ async def _load_group(engine: Engine, name: str, group_lag: GroupLag, now_ms: in
         members=members,
         last_services=_find_last_services(group),
         outages=outages,
+        key_reports=await waiting_keys.load_reports(engine, name, group) if has_lag else {},
         internal=frozenset(streams_group.topology.internal_topics if is_streams_group else ()),
         is_paused=engine.topics.configs.is_paused(name),
     )

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.reports.service_health import assess_link
+from redbroker.admin.reports.waiting_keys import summarize_keys
 from redbroker.base.retry_topics import RETRY_TOPIC
 from redbroker.engine.metadata.configs import default_dlq_name
 
@@ -115,6 +116,8 @@ def _find_reading_links(
             link["members"] = len(member_ids)
             link["is_paused"] = group.is_paused
             link["outage"] = next((row for row in group.outages if not member_ids.isdisjoint(row["members"])), None)
+            key_reports = [report for member_id, report in group.key_reports.items() if member_id in member_ids]
+            link["waiting_keys"] = summarize_keys(key_reports)
             if any(row["error"] for row in lag_rows):
                 link["error"] = LAG_ERROR
             else:
@@ -148,6 +151,7 @@ def _build_link(key: LinkKey, records_per_s: float | None) -> LinkRow:
         "lag_s": None,
         "is_paused": False,
         "outage": None,
+        "waiting_keys": None,
         "open_dead_letters": 0,
         "dead_letter_topic": None,
         "error": None,

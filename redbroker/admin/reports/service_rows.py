@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Literal, TypedDict
+from typing import Literal, NotRequired, TypedDict
 
 from redbroker.admin.reports.outages import OutageRow
+from redbroker.admin.reports.waiting_keys import WaitingKeysSummary
 
 Health = Literal["stopped", "outage", "lags", "dead_letters", "unknown", "fine"]
 """The worst comes first, and a cause before its symptoms. `stopped` means that work waits, without a process."""
@@ -30,6 +31,8 @@ class LinkRow(TypedDict):
     is_paused: bool
     outage: OutageRow | None
     """The oldest outage that these members wait for."""
+    waiting_keys: NotRequired[WaitingKeysSummary | None]
+    """While keys wait, `lag` also counts later records that are done. Workers up to 0.10 do not send it."""
     open_dead_letters: int
     dead_letter_topic: str | None
     error: str | None

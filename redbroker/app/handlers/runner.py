@@ -35,6 +35,7 @@ from redbroker.app.handlers.done_notes import DoneNotes
 from redbroker.app.handlers.executor import Executor
 from redbroker.app.handlers.finished_retries import FinishedRetries
 from redbroker.app.handlers.group_start import GroupStart
+from redbroker.app.handlers.key_reporter import KeyReporter
 from redbroker.app.handlers.partition_work import Limits
 from redbroker.app.handlers.processor import RecordProcessor
 from redbroker.app.handlers.read_limits import AHEAD_RECORDS_MAX, ReadLimits
@@ -174,6 +175,10 @@ class SubscriptionRunner(Runner, RebalanceListener):
         )
         self.executor = self._make_executor()
         self._connect_executor(is_idempotent=producer.config.enable_idempotence)
+        self._key_reporter = KeyReporter(
+            self._connection.engine, subscription, self.consumer, self.executor, self.give_up
+        )
+        self.executor.on_wait = self._key_reporter.wake
         self._poll_records_max = max(self.consumer.config.max_poll_records, batch_size)
         self.counts = self._chain.counts
         self.threads = self._chain.threads
@@ -286,6 +291,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             "partitions": len(consumer_health.assignment),
             "in_flight": self.executor.in_flight,
             "held_back": self.executor.held_back,
+            "waiting_key_s": self._measure_key_wait_s(),
             "oldest_s": self.executor.oldest_s,
             "handled": counts.handled,
             "retried": counts.retried,
@@ -297,6 +303,11 @@ class SubscriptionRunner(Runner, RebalanceListener):
             "outages": self.outages.count,
             **self._group_start.describe_wait(),
         }
+
+    def _measure_key_wait_s(self) -> float:
+        """Return how long the oldest failed record has held up its key; 0 if none does."""
+        keys = self.executor.list_waiting(limit=1)
+        return max(0, self._clock.now_ms() - keys[0].since_ms) / 1000 if keys else 0.0
 
     def _list_outages(self) -> list[ReportedOutage]:
         """Return the oldest outage that records wait for, if there is one, for operators."""
@@ -401,6 +412,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             self._finished_retries.run(),
             self._deleted_topics.run(),
             self._outage_reporter.run(),
+            self._key_reporter.run(),
             *self._group_start.list_watches(),
         )
         return [self._supervisor.start(loop) for loop in loops]

@@ -56,6 +56,7 @@ GAUGES = {
     "partitions": ("partitions", "Partitions assigned to this member."),
     "in_flight": ("in_flight_records", "Records whose handler runs or waits to start."),
     "held_back": ("held_back_records", "Records in flight whose key is delayed by a retry with keep_order."),
+    "waiting_key_s": ("waiting_key_seconds", "How long the oldest failed record has held up its key; 0 if none does."),
     "oldest_s": ("oldest_handler_seconds", "Running time of the oldest handler."),
 }
 
@@ -251,6 +252,7 @@ def as_subscription(queue: Mapping[str, Any]) -> dict[str, Any]:
         "lag_s": queue["oldest_waiting_s"],
         "in_flight": queue["running"],
         "held_back": 0,
+        "waiting_key_s": 0.0,
         "oldest_s": queue["oldest_running_s"],
         "unhandled": 0,
     }

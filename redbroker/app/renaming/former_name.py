@@ -261,9 +261,9 @@ class FormerName:
             return RedisMarker(self._cluster.engine, topic)
         return PortMarker(self._cluster, topic)
 
-    async def _commit(self, offsets: Mapping[TopicPartition, int]) -> None:
+    async def _commit(self, offsets: Mapping[TopicPartition, int], notes: Mapping[TopicPartition, str]) -> None:
         """Commit offsets of the old group as its placeholder: only a member can do that while it has members."""
-        commits = [Commit(*partition, offset) for partition, offset in offsets.items()]
+        commits = [Commit(*key, offset, metadata=notes.get(key, "")) for key, offset in offsets.items()]
         epoch = await self._reserve()
         member_id = self._succession.member_id
         await self._connection.engine.offsets.commit(self._succession.old, commits, member_id=member_id, epoch=epoch)

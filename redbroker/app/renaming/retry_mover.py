@@ -13,8 +13,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from redbroker.admin.groups import load_offsets
+from redbroker.admin.groups import load_done_notes, load_offsets
 from redbroker.admin.lookups import find_topic
+from redbroker.admin.reports.done import parse_done_rows
 from redbroker.admin.topics import create_topic
 from redbroker.app.renaming.retry_plan import RetryMove, load_unread_span
 from redbroker.app.retries import HEADER_PREFIX
@@ -23,6 +24,7 @@ from redbroker.app.topics.own_topics import WORK_TOPIC_CONFIGS
 from redbroker.base.errors import KafkaError, UsageError
 from redbroker.base.types import TopicPartition, split_into_chunks
 from redbroker.client.records.reader import Reader
+from redbroker.machines.done_records import DoneRecords, format_done
 
 if TYPE_CHECKING:
     from redbroker.admin.cluster import Cluster
@@ -54,7 +56,7 @@ async def ensure_target(cluster: Cluster, old_topic: Topic, move: RetryMove) -> 
 class RetryMover:
     """Moves the records that the group `old` has not read in the marker's topic to `target`, for the group `new`.
 
-    `producer` is not open yet. `commit` stores offsets of the old group.
+    `producer` is not open yet. `commit` stores offsets of the old group, with their notes of done records.
     """
 
     def __init__(
@@ -65,7 +67,7 @@ class RetryMover:
         *,
         old: str,
         new: str,
-        commit: Callable[[Mapping[TopicPartition, int]], Awaitable[None]],
+        commit: Callable[[Mapping[TopicPartition, int], Mapping[TopicPartition, str]], Awaitable[None]],
     ) -> None:
         self._marker = marker
         self._producer = producer
@@ -75,6 +77,7 @@ class RetryMover:
         self._target = target
         self._old = old
         self._new = new
+        self._done: dict[TopicPartition, DoneRecords] = {}
 
     async def run(self, deadline_s: float = math.inf) -> int:
         """Move the records, and return their number. Stop when the clock of the event loop has passed `deadline_s`."""
@@ -95,6 +98,7 @@ class RetryMover:
 
     async def _move_records(self, deadline_s: float) -> int:
         starts, ends = await load_unread_span(self._cluster, self._topic, await load_offsets(self._cluster, self._old))
+        self._done = parse_done_rows(await load_done_notes(self._cluster, self._old))
         copied_positions = await self._find_copied_positions(starts)
         reader = Reader(self._cluster, self._topic, dict(starts), ends)
         moved_count = 0
@@ -133,7 +137,11 @@ class RetryMover:
     async def _move_chunk(self, chunk: Sequence[tuple[int, Record]], copied_positions: set[tuple[int, int]]) -> int:
         """Append the missing copies of these (partition, record), commit them as read, and return their number."""
         await self._renew_lease()
-        own_records = [(partition, record) for partition, record in chunk if self._is_of_old_group(record)]
+        own_records = [
+            (partition, record)
+            for partition, record in chunk
+            if self._is_of_old_group(record) and not self._is_done(partition, record)
+        ]
         sends = [
             self._send_copy(partition, record)
             for partition, record in own_records
@@ -147,6 +155,11 @@ class RetryMover:
             await self._marker.mark_resent([(partition, record.offset) for partition, record in own_records])
         await self._commit({partition: record.offset + 1 for partition, record in chunk})
         return len(own_records)
+
+    def _is_done(self, partition: int, record: Record) -> bool:
+        """Return whether the old group has handled a retry while an earlier one waited."""
+        done = self._done.get(TopicPartition(self._topic.name, partition))
+        return done is not None and done.contains(record.offset, record.key)
 
     def _is_of_old_group(self, record: Record) -> bool:
         """Return whether the old group would handle a record. In earlier versions, groups could share a retry topic."""
@@ -166,5 +179,9 @@ class RetryMover:
 
     async def _commit(self, offsets: Mapping[int, int]) -> None:
         commits = {TopicPartition(self._topic.name, partition): offset for partition, offset in offsets.items()}
+        notes = {}
+        for key, done in self._done.items():
+            if key in commits and commits[key] < done.end:
+                notes[key] = format_done(commits[key], done.pack())
         if commits:
-            await self._store_offsets(commits)
+            await self._store_offsets(commits, notes)

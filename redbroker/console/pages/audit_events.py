@@ -67,6 +67,7 @@ SENTENCES_BY_CHANGE = {
     ],
     "move retries": ["moved retries of the topic {topic} to a renamed group"],
     "dismiss dead letters": ["dismissed dead letters of the topic {topic}"],
+    "give up record": ["gave up a waiting record of the topic {topic} in the group {group}"],
     "rerun record": ["ran a record of the topic {topic} again for the group {group}"],
     "resend skipped events": ["sent skipped events to the group {group}"],
     "cancel job": ["cancelled a job of the queue {queue}"],

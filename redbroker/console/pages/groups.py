@@ -25,6 +25,7 @@ from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_console, get_user
 from redbroker.console.listing import Listing
 from redbroker.console.rendering import render_page
+from redbroker.console.values import escape_invisible
 from redbroker.engine.log.log import gather_results
 from redbroker.operations.wording import format_ranges
 
@@ -42,6 +43,7 @@ GROUPS_MAX = 100
 PARTITIONS_MAX = 300
 """Partitions on the page of a group: those that are furthest behind."""
 MEMBERS_MAX = 100
+KEYS_MAX = 100
 DEAD_LETTERS_WAIT_S = 2.0
 TREND_WIDTH = 80
 TREND_HEIGHT = 20
@@ -173,7 +175,7 @@ async def show_group(request: Request) -> Response:
     user = get_user(request)
     name = request.query_params.get("name", "")
     user.require(Permission.DESCRIBE_GROUP, name)
-    snapshot = await load_snapshot(console.engine, ReportRequest(name, sees_topic=user.sees_topic))
+    snapshot = await load_snapshot(console.engine, ReportRequest(name, sees_topic=user.sees_topic, allows=user.allows))
     if snapshot is None:
         raise await build_not_found_error(get_cluster(request), name)
     renames = await load_visible_renames(get_cluster(request))
@@ -198,6 +200,9 @@ async def show_group(request: Request) -> Response:
         "groups/group.html",
         group=snapshot,
         members=members,
+        escape_invisible=escape_invisible,
+        waiting_keys=snapshot["waiting_keys"][:KEYS_MAX],
+        has_given_up="given_up" in request.query_params,
         dead_letters=await _load_dead_letters(console, user),
         rename_notes=[describe_rename(old, new) for old, new in sorted(related_names)],
         # It is unknown which members without a label share a process.

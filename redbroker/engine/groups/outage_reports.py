@@ -37,12 +37,12 @@ def encode_report(outages: Iterable[ReportedOutage]) -> bytes:
     """Return the report of a member. Without outages it is empty, which deletes the previous one."""
     oldest_first = sorted(outages, key=lambda outage: outage.since_ms)
     rows = [
-        (_shorten(outage.function), outage.since_ms, _shorten(outage.reason)) for outage in oldest_first[:OUTAGES_MAX]
+        (shorten(outage.function), outage.since_ms, shorten(outage.reason)) for outage in oldest_first[:OUTAGES_MAX]
     ]
     return orjson.dumps(rows) if rows else b""
 
 
-def _shorten(text: str) -> str:
+def shorten(text: str) -> str:
     """Return the text within `TEXT_CHARACTERS`, with `?` for what UTF-8 cannot encode."""
     if len(text) > TEXT_CHARACTERS:
         text = text[: TEXT_CHARACTERS - 1] + "…"
@@ -61,18 +61,20 @@ def decode_report(report: bytes) -> list[ReportedOutage]:
     for row in rows[:OUTAGES_MAX]:
         match row:  # a later version may add items
             case [str(function), int(since_ms), str(reason), *_] if 0 <= since_ms <= TIME_MS_MAX:
-                outages.append(ReportedOutage(_shorten(function), since_ms, _shorten(reason)))
+                outages.append(ReportedOutage(shorten(function), since_ms, shorten(reason)))
     return outages
 
 
 async def load_outages(activity: Activity, group: str, members: Sequence[str]) -> dict[str, list[ReportedOutage]]:
     """Load the outages that these members of a group wait for now, by member id. Raises KafkaError."""
-    reports = await activity.read(group, "outages", members)
+    reports = await load_fresh_reports(activity, group, members)
+    return {member_id: decode_report(report) for member_id, report in reports.items()}
+
+
+async def load_fresh_reports(activity: Activity, group: str, names: Sequence[str]) -> dict[str, bytes]:
+    """Load those of the reports with these names that still count. Raises KafkaError."""
+    reports = await activity.read(group, "outages", names)
     if not reports:
         return {}
     now_ms = await activity.now_ms(group)
-    return {
-        member_id: decode_report(report.text)
-        for member_id, report in reports.items()
-        if now_ms - report.time_ms <= FRESH_MS
-    }
+    return {name: report.text for name, report in reports.items() if now_ms - report.time_ms <= FRESH_MS}

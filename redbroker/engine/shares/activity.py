@@ -27,8 +27,8 @@ Part = Literal["functions", "running", "errors", "limits", "expired"]
 """What a process of the queue may report."""
 GroupPart = Literal["outages"]
 """What a member of any group may report."""
-StoredPart = Part | GroupPart | Literal["emptied"]
-"""`queue empty` notes in "emptied" which jobs it has removed."""
+StoredPart = Part | GroupPart | Literal["emptied", "given_up"]
+"""`queue empty` notes in "emptied" which jobs it has removed. `group give-up` leaves its requests in "given_up"."""
 LIMITS: Mapping[StoredPart, tuple[int, int]] = {
     "functions": (3_900_000, 1_000),
     "running": (3_900_000, 1_000),
@@ -36,6 +36,7 @@ LIMITS: Mapping[StoredPart, tuple[int, int]] = {
     "limits": (3_900_000, 2_000),
     "expired": (3_900_000, 1_000),
     "outages": (60_000, 1_000),
+    "given_up": (60_000, 1_000),
     "emptied": (30 * 86_400_000, 5_000),
 }
 """For each part: for how many ms it keeps a report, and how many reports it keeps."""
@@ -56,6 +57,7 @@ AT_ONCE: Mapping[StoredPart | ClusterPart, int] = {
     "limits": 100,
     "expired": 10,
     "outages": 100,
+    "given_up": 1_000,
     "emptied": 1_000,
 }
 """For each part: how many reports one command reads."""

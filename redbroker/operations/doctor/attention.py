@@ -15,6 +15,7 @@ from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.dead_letters import load_open_dead_letters
 from redbroker.admin.reports.service_facts import load_service_facts
 from redbroker.admin.reports.services import PROBE_WAIT_S, build_service_map
+from redbroker.base.command_lines import format_command
 from redbroker.base.errors import KafkaError
 from redbroker.base.units import format_count
 from redbroker.operations.dead_letters.letters import generalize_cause
@@ -28,6 +29,8 @@ if TYPE_CHECKING:
     from redbroker.engine.log.survey import LogSurvey
 
 NAMES_MAX = 3
+KEY_WAIT_S = 20.0
+"""A key that has failed for so long explains a lag. The default retries end sooner."""
 ERROR_LOCATION = re.compile(r" \(\S+:\d+ in [^()]+\)$")
 """The end of the reason of an outage, which differs for each function: ` (app.py:14 in book)`."""
 
@@ -236,6 +239,17 @@ def _describe_late_group(group: str, links: Sequence[LinkRow], queues: set[str])
         readers = "processes" if subject == "queue" else "consumers"
         effect = f"{backlog}Start its {readers}, or delete the {subject} if it is no longer needed."
         return incident._replace(kind="stopped", sentence=f"{title} has no {readers}", effect=effect)
+    summaries = list(filter(None, (link.get("waiting_keys") for link in links)))
+    failed_s = max((summary["duration_s"] for summary in summaries), default=0.0)
+    if failed_s >= KEY_WAIT_S:
+        keys = format_count(sum(summary["count"] for summary in summaries), "waiting key")
+        return incident._replace(
+            kind="stuck",
+            sentence=f"{title} has {keys}",
+            effect=f"A message has failed for {format_duration(failed_s)}, and holds up the later ones of its key. Fix"
+            " its error before retention deletes them, or turn it into a dead letter.",
+            fix=format_command("group describe", group),
+        )
     # In a queue, a limit or a long job stops all progress, too.
     if subject == "group" and all(link["records_per_s"] == 0 for link in links):
         services = _join_names("service", sorted({link["service"] for link in links}))
@@ -266,6 +280,8 @@ def _describe_backlog(links: Sequence[LinkRow], queues: set[str]) -> str:
     count = sum(link["lag"] or 0 for link in waiting_links)
     oldest_s = max(link["lag_s"] or 0.0 for link in waiting_links)
     records = format_count(count, "job" if queues.issuperset(topics) else "message")
+    if any(link.get("waiting_keys") for link in links):  # then the lag includes records that are done
+        records = f"Up to {records}"
     verb = "waits" if count == 1 else "wait"
     return f"{records} of {_list_names(topics)} {verb}, the oldest for {format_duration(oldest_s)}. "
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
+from redbroker.admin.groups import load_done_notes
 from redbroker.admin.lookups import find_topic
 from redbroker.admin.reports import catalog
 from redbroker.admin.skipped import load_skipped_metadata
 from redbroker.app.renaming.retry_mover import RetryMover, ensure_target
+from redbroker.base.types import TopicPartition
 from redbroker.operations.renaming.plan import RenamePlan
 
 if TYPE_CHECKING:
@@ -33,8 +34,13 @@ async def rename_group(
     deadline_s = asyncio.get_running_loop().time() + seconds_max
     moved_count = 0
     await cluster.load_report(catalog.ALL_GROUPS_RENAMES)  # a worker that cannot store the rename refuses here
-    metadata = await load_skipped_metadata(cluster, plan.old, plan.offsets)
-    commit = partial(cluster.move_offsets, plan.old, planned={}, share=False, metadata=metadata)
+    ledgers = await load_skipped_metadata(cluster, plan.old, plan.offsets)
+    rows = await load_done_notes(cluster, plan.old)
+    metadata = _join_metadata({TopicPartition(row["topic"], row["partition"]): row["note"] for row in rows}, ledgers)
+
+    async def commit(offsets: Mapping[TopicPartition, int], notes: Mapping[TopicPartition, str]) -> None:
+        await cluster.move_offsets(plan.old, offsets, planned={}, share=False, metadata=_join_metadata(notes, ledgers))
+
     async with cluster.caller.audit_block("rename group", group=plan.old, to=plan.new):
         # The offsets come first: if the service starts after an interrupted rename, it must not begin at the start.
         if plan.offsets:
@@ -49,3 +55,10 @@ async def rename_group(
             if asyncio.get_running_loop().time() > deadline_s:
                 break
     return moved_count
+
+
+def _join_metadata(
+    notes: Mapping[TopicPartition, str], ledgers: Mapping[TopicPartition, str]
+) -> dict[TopicPartition, str]:
+    """Return the metadata of commits from their notes of done records, and their ledgers of skipped events."""
+    return {key: f"{notes.get(key, '')} {ledgers.get(key, '')}".strip() for key in {*notes, *ledgers}}

@@ -39,12 +39,12 @@ class RecordTypes:
             if skipped.found_by == BY_OFFSET:
                 return skipped
             if skipped.found_by not in type_names:
-                type_names[skipped.found_by] = await self._read_name(record, skipped.found_by)
+                type_names[skipped.found_by] = await self.read_name(record, skipped.found_by)
             if type_names[skipped.found_by] == skipped.type:
                 return skipped
         return None
 
-    async def _read_name(self, record: Record, found_by: str) -> str | None:
+    async def read_name(self, record: Record, found_by: str) -> str | None:
         """Return the stored name of a record's type, or None if it names none."""
         if record.value is None:
             return NO_VALUE

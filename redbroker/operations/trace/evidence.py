@@ -19,6 +19,7 @@ import orjson
 
 from redbroker.admin.renames import load_visible_renames
 from redbroker.admin.reports import catalog
+from redbroker.admin.reports.done import parse_done_rows
 from redbroker.admin.reports.progress import RECORDS_MAX, NamedRecord, select_retry_topics_of
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import split_into_chunks
@@ -225,6 +226,8 @@ class _Round:
         groups = self.evidence.progress.setdefault(row["topic"], {})
         progress = groups.setdefault(row["group"], GroupProgress(row["group"], row["kind"]))
         progress.commits = {(topic, partition): offset for topic, partition, offset in row["commits"]}
+        progress.done = parse_done_rows(row.get("done", []))
+        progress.waiting_keys = row.get("waiting_keys", [])
         records = {(record["partition"], record["offset"]): record for record in row["records"]}
         progress.share_records = {**progress.share_records, **records}
         progress.now_ms = row.get("now_ms", progress.now_ms)

@@ -17,13 +17,17 @@ from redbroker.app.jobs.job_results import encode_error, has_succeeded
 from redbroker.app.retries import BEHIND_HEADER
 from redbroker.base.resent_header import read_original_position
 from redbroker.base.retry_topics import KEPT_HEADER, RESUME_HEADERS, ROW_STAYS_IN_TOTAL
+from redbroker.base.types import TopicPartition
 from redbroker.jobs.expiry import EXPIRED_ERROR, read_expiry_ms
 from redbroker.operations.trace.lines import Outcome
+from redbroker.operations.trace.waiting_keys import describe_waiting_key
 
 if TYPE_CHECKING:
     from redbroker.admin.reports.progress import ShareRecordRow
     from redbroker.admin.reports.stream_backlog import Backlog
+    from redbroker.admin.reports.waiting_keys import WaitingKeyRow
     from redbroker.engine.log.dead_letter_marks import DeadLetterState
+    from redbroker.machines.done_records import DoneRecords
     from redbroker.machines.skipped_events import Ledger
     from redbroker.operations.trace.copies import Copy, Original
     from redbroker.operations.trace.lines import RecordPosition, Repair
@@ -68,6 +72,9 @@ class GroupProgress:
     """A sentence that says why the group handles nothing now, or nothing."""
     commits: Mapping[tuple[str, int], int] = field(default_factory=dict)
     """By topic and partition."""
+    done: Mapping[TopicPartition, DoneRecords] = field(default_factory=dict)
+    """What it has finished after `commits`."""
+    waiting_keys: Sequence[WaitingKeyRow] = ()
     share_records: Mapping[tuple[int, int], ShareRecordRow] = field(default_factory=dict)
     """By partition and offset."""
     now_ms: float = math.inf
@@ -95,6 +102,14 @@ class GroupProgress:
     """A sentence that says why a retry or dead letter may have been missed, or nothing."""
     backlogs: Sequence[Backlog] = ()
     """What waits in the internal topics behind this topic, if it is a stream application: one for each request."""
+
+    def has_finished(self, copy: Copy) -> bool:
+        """Return whether a consumer group has committed a copy, or has stored that it is done."""
+        topic, partition, offset = copy.position
+        if offset < self.commits.get((topic, partition), 0):
+            return True
+        done = self.done.get(TopicPartition(topic, partition))
+        return done is not None and done.contains(offset, copy.record.key)
 
 
 def decide_outcome(
@@ -192,11 +207,11 @@ def _rank_by_age(copy: Copy) -> tuple[bool, int, int, int]:
 
 def _is_finished(progress: GroupProgress, copy: Copy) -> bool:
     """Return whether the group needs no further attempt at this copy. It may have stored another one."""
-    topic, partition, offset = copy.position
+    _, partition, offset = copy.position
     if offset < 0:
         return False
     if progress.kind == "consumer":
-        return offset < progress.commits.get((topic, partition), 0)
+        return progress.has_finished(copy)
     row = progress.share_records.get((partition, offset))
     return row is not None and row["state"] not in ("waiting", "running", "retrying")
 
@@ -279,6 +294,8 @@ def _describe_backlog(progress: GroupProgress, deliveries: Sequence[Copy]) -> Ou
 
 def _describe_unfinished(progress: GroupProgress, copy: Copy) -> Outcome:
     """Return the outcome of a record whose newest open copy is one that the group has not finished."""
+    if outcome := describe_waiting_key(progress.group, progress.waiting_keys, copy):
+        return outcome
     waiting = Outcome(progress.group, "waiting", detail=progress.idle_reason)
     if copy.kind == "retry" and copy.attempts:
         return replace(

@@ -55,5 +55,4 @@ def merge_renamed_groups(
 
 def _is_left_behind(retry: Copy, old_group: GroupProgress | None) -> bool:
     """Return whether a retry still waits in a topic of the old group."""
-    topic, partition, offset = retry.position
-    return old_group is not None and offset >= old_group.commits.get((topic, partition), 0)
+    return old_group is not None and not old_group.has_finished(retry)

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
-from redbroker.machines.skipped_events import format_resend_command
+from redbroker.base.types import TopicPartition
+from redbroker.machines.done_records import name_type
+from redbroker.machines.skipped_events import BY_OFFSET, format_resend_command
 from redbroker.operations.skipped.record_types import RecordTypes, UnknownTypeError
 from redbroker.operations.trace.lines import Outcome
 
@@ -14,6 +17,7 @@ if TYPE_CHECKING:
     from redbroker.operations.trace.outcomes import GroupProgress
     from redbroker.settings.config import Settings
 
+NOT_NOTED = "It is done, or was skipped for its type. That is stored when no earlier record waits any more."
 MAYBE_SKIPPED = "The group may have skipped it: near this record, it has skipped more types than it can store."
 
 
@@ -30,6 +34,8 @@ async def mark_skipped(
 
 async def _describe_skip(record_types: RecordTypes, progress: GroupProgress, copy: Copy) -> Outcome | None:
     """Return the outcome of a record that a group has or may have skipped, or else None."""
+    if await _may_be_skipped_after_commit(record_types, progress, copy):
+        return Outcome(progress.group, "unknown", detail=NOT_NOTED)
     ledger = progress.ledgers.get(copy.position.partition)
     if ledger is None:
         return None
@@ -53,3 +59,18 @@ async def _describe_skip(record_types: RecordTypes, progress: GroupProgress, cop
     if overflow and overflow.start <= copy.position.offset < overflow.end:
         return Outcome(progress.group, "done" if overflow.is_declared else "unknown", detail=MAYBE_SKIPPED)
     return None
+
+
+async def _may_be_skipped_after_commit(record_types: RecordTypes, progress: GroupProgress, copy: Copy) -> bool:
+    """Return whether the note of done records may have a record as a skipped event, which is in no ledger yet."""
+    topic, partition, offset = copy.position
+    done = progress.done.get(TopicPartition(topic, partition))
+    if done is None or not min(done.open_types.values(), default=done.end) <= offset < done.end:
+        return False
+    # Only earlier skips show where the service finds the type.
+    places = {skipped.found_by for ledger in progress.ledgers.values() for skipped in ledger.ranges}
+    type_name = None
+    if len(places) == 1 and BY_OFFSET not in places:
+        with contextlib.suppress(UnknownTypeError):
+            type_name = await record_types.read_name(copy.record, places.pop())
+    return type_name is None or offset >= done.open_types.get(name_type(type_name), done.end)

@@ -59,6 +59,7 @@ async def test_records_are_counted_by_result() -> None:
         found = samples(registry)
         assert found.pop("oldest_handler_seconds") == 0
         assert found == {
+            "waiting_key_seconds": 0,
             "reruns_total": 0,
             "send_stalled_seconds": 0,
             "storage_wait_seconds": 0,

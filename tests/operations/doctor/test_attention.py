@@ -295,3 +295,13 @@ async def test_an_outbox_without_its_database_is_an_outage(
     await asyncio.to_thread(expect, site, "Service shop has stopped")
     assert "stopped while its outbox could not use its database" in await asyncio.to_thread(site.text, "/services")
     database.dispose()
+
+
+@pytest.mark.parametrize(
+    ("failed_s", "records_per_s", "headline"),
+    [(7200, 5, "has 1 waiting key"), (7200, 0, "has 1 waiting key"), (3, 5, "is behind")],
+)
+def test_only_a_key_that_has_waited_for_long_explains_a_lag(failed_s: int, records_per_s: int, headline: str) -> None:
+    keys = {"count": 1, "duration_s": failed_s}
+    late_link = link("shop", "billing", waiting_keys=keys, records_per_s=records_per_s, **WAITING)
+    assert headlines(late_link) == [f"Group billing {headline}"]

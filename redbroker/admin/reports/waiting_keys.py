@@ -1,0 +1,108 @@
+"""The keys that wait in a group, as its members report them, and the records that operators have given up."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, TypedDict
+
+from redbroker.base.command_lines import format_command
+from redbroker.engine.groups.key_reports import KeyReport, load_key_reports
+from redbroker.machines.reconciliation import get_label
+from redbroker.security.permissions import Permission
+
+if TYPE_CHECKING:
+    from redbroker.admin.reports import ReportRequest
+    from redbroker.engine import Engine
+    from redbroker.machines.group import Group
+
+
+class WaitingKeyRow(TypedDict):
+    """A key whose record at this position has failed, and holds up the later ones."""
+
+    topic: str
+    partition: int
+    offset: int
+    key: str | None
+    error: str | None
+    """None if the reader may not read the topic. Then `key` is None, too: both can have data of the record."""
+    since_ms: int
+    """When it first failed in the process that has it now."""
+    duration_s: float
+    attempts: int
+    records: int
+    """The failed record, and those that wait behind it."""
+    member: str
+    command: str | None
+    """Gives the record up. None if its handler has no dead-letter topic."""
+
+
+class WaitingKeysSummary(TypedDict):
+    """How many keys wait, and for how long the oldest has."""
+
+    count: int
+    duration_s: float
+
+
+async def load_reports(engine: Engine, name: str, group: Group) -> dict[str, KeyReport]:
+    """Return the reports of the members of a group in which keys wait, by member id. Raises KafkaError."""
+    if group.type != "consumer":
+        return {}
+    sdk_members = [member.id for member in group.members.values() if get_label(member)]
+    return await load_key_reports(engine.activity, name, sdk_members)
+
+
+def build_key_rows(group: str, reports: Mapping[str, KeyReport], request: ReportRequest) -> list[WaitingKeyRow]:
+    """Return the reported keys in the topics that the reader may see, oldest first."""
+    rows = []
+    for member_id, report in reports.items():
+        for key in report.oldest:
+            if not request.sees_topic(key.topic):
+                continue
+            may_read = request.allows(Permission.READ_TOPIC, key.topic)
+            position = format_position(key.topic, key.partition, key.offset)
+            row = WaitingKeyRow(
+                topic=key.topic,
+                partition=key.partition,
+                offset=key.offset,
+                key=key.key if may_read else None,
+                error=key.reason if may_read else None,
+                since_ms=key.since_ms,
+                duration_s=_measure_age_s(key.since_ms),
+                attempts=key.attempts,
+                records=key.record_count,
+                member=member_id,
+                command=format_command("group give-up", group, position) if report.has_dlq else None,
+            )
+            rows.append(row)
+    return sorted(rows, key=lambda row: row["since_ms"])
+
+
+def count_keys(reports: Mapping[str, KeyReport], rows: Iterable[WaitingKeyRow]) -> int:
+    """Return how many keys wait in the members of these rows. That includes the keys that they do not list."""
+    member_ids = {row["member"] for row in rows}
+    return sum(reports[member_id].key_count for member_id in member_ids)
+
+
+def summarize_keys(reports: list[KeyReport]) -> WaitingKeysSummary | None:
+    """Return the sum of some reports, or None if there are none."""
+    if not reports:
+        return None
+    since_ms = min(report.oldest[0].since_ms for report in reports)
+    return {"count": sum(report.key_count for report in reports), "duration_s": _measure_age_s(since_ms)}
+
+
+def format_position(topic: str, partition: int, offset: int) -> str:
+    return f"{topic}:{partition}:{offset}"
+
+
+def _measure_age_s(since_ms: int) -> float:
+    return round(max(0.0, time.time() - since_ms / 1000), 1)
+
+
+async def load_given_up(engine: Engine, request: ReportRequest) -> list[str]:
+    """Return the positions of the records that the member in the option `member` is asked to give up."""
+    member_id = request.options.get("member", "").encode()
+    reports = await engine.activity.read(request.name, "given_up")
+    positions = [position for position, report in reports.items() if report.text == member_id]
+    return [position for position in positions if request.sees_topic(position.partition(":")[0])]

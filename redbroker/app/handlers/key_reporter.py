@@ -1,0 +1,106 @@
+"""Reports the waiting keys of a subscription to operators, and gives up the records that they name."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from redbroker.admin.reports import ReportRequest, catalog
+from redbroker.admin.reports.waiting_keys import format_position, load_given_up
+from redbroker.app.calls.outage_reporter import GAP_S, hide_secrets
+from redbroker.app.handlers.reports import load_names
+from redbroker.base.errors import KafkaError
+from redbroker.base.periodic import repeat_after
+from redbroker.engine.groups.key_reports import (
+    KEYS_MAX,
+    NAME_SUFFIX,
+    KeyReport,
+    ReportedKey,
+    encode_key_report,
+    format_key,
+)
+from redbroker.engine.groups.outage_reports import REFRESH_S
+
+if TYPE_CHECKING:
+    from redbroker.app.handlers.executor import Executor, WaitingKey
+    from redbroker.app.handlers.subscription import Subscription
+    from redbroker.base.types import TopicPartition
+    from redbroker.client.consumer.consumer import Consumer
+    from redbroker.engine.interface import ClientEngine
+
+log = logging.getLogger("redbroker.client.app.outages")
+
+
+class KeyReporter:
+    """Works while keys wait in the executor. Otherwise it has no timer, and sends nothing."""
+
+    def __init__(
+        self,
+        engine: ClientEngine,
+        subscription: Subscription,
+        consumer: Consumer,
+        executor: Executor,
+        give_up: Callable[[TopicPartition, int], bool],
+    ) -> None:
+        self._engine = engine
+        self._group = subscription.group
+        self._has_dlq = subscription.dlq is not None
+        self._consumer = consumer
+        self._executor = executor
+        self._give_up = give_up
+        self._is_due = asyncio.Event()
+
+    def wake(self) -> None:
+        """Report soon. Call it when a key begins or ends to wait."""
+        self._is_due.set()
+
+    async def run(self) -> None:
+        """Report regularly while keys wait, and once afterwards, until cancelled."""
+        await repeat_after(f"The report of waiting keys of group {self._group!r}", self._report, self._is_due.wait)
+
+    async def _report(self) -> None:
+        """Exchange one report, and wait until the next one may follow. That also makes up for a failure."""
+        self._is_due.clear()
+        if self._executor.waiting_key_count:
+            self.wake()
+        membership = self._consumer.membership
+        if membership is not None:
+            try:
+                await self._follow_requests(membership.member_id)
+                await self._store(membership.member_id)
+            except KafkaError as error:
+                log.debug("Group %r: its waiting keys cannot be reported: %s", self._group, error)
+        await asyncio.sleep(REFRESH_S)
+
+    async def _follow_requests(self, member_id: str) -> None:
+        """Give up the waiting records for which operators have asked this member."""
+        if not (self._has_dlq and self._executor.waiting_key_count):
+            return
+        request = ReportRequest(self._group, options={"member": member_id})
+        positions = await load_names(self._engine, catalog.GROUP_GIVEN_UP, load_given_up, request)
+        if not positions:
+            return
+        for key in self._executor.list_waiting(KEYS_MAX):
+            if format_position(*key.partition, key.offset) in positions:
+                self._give_up(key.partition, key.offset)
+        await asyncio.sleep(GAP_S)  # a quick last attempt shows in this report already
+
+    async def _store(self, member_id: str) -> None:
+        oldest = [_describe_key(key) for key in self._executor.list_waiting(KEYS_MAX)]
+        report = encode_key_report(KeyReport(self._executor.waiting_key_count, self._has_dlq, oldest))
+        await self._engine.store_group_reports(self._group, "outages", {member_id + NAME_SUFFIX: report})
+
+
+def _describe_key(key: WaitingKey) -> ReportedKey:
+    return ReportedKey(
+        topic=key.partition.topic,
+        partition=key.partition.partition,
+        offset=key.offset,
+        key=format_key(key.key),
+        since_ms=key.since_ms,
+        attempts=key.attempts,
+        reason=hide_secrets(key.reason),
+        record_count=key.record_count,
+    )

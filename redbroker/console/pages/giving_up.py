@@ -1,0 +1,41 @@
+"""Gives up the record for which a key waits. Its page first shows what that means."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+from urllib.parse import urlencode
+
+from starlette.responses import RedirectResponse
+from starlette.routing import Route
+
+from redbroker.admin.giving_up import parse_position, plan_give_up
+from redbroker.console.access import Permission
+from redbroker.console.context import get_cluster, get_user
+from redbroker.console.rendering import render_page
+from redbroker.console.values import escape_invisible
+
+if TYPE_CHECKING:
+    from starlette.requests import Request
+    from starlette.responses import Response
+
+
+async def show_give_up(request: Request) -> Response:
+    """Ask whether to give up a record: `/group/give-up?name=GROUP&record=TOPIC:PARTITION:OFFSET`."""
+    name = request.query_params.get("name", "")
+    get_user(request).require_change(Permission.READ_GROUP, name)
+    position = request.query_params.get("record", "")
+    row = await plan_give_up(get_cluster(request), name, *parse_position(position))
+    return render_page(
+        request, "groups/group_give_up.html", name=name, escape_invisible=escape_invisible, position=position, row=row
+    )
+
+
+async def give_up(request: Request) -> Response:
+    """Give up a record, and open the page of its group, which follows the outcome: `POST /group/give-up?…`."""
+    name = request.query_params.get("name", "")
+    get_user(request).require_change(Permission.READ_GROUP, name)
+    await get_cluster(request).give_up_record(name, *parse_position(request.query_params.get("record", "")))
+    return RedirectResponse(f"/group?{urlencode({'name': name, 'given_up': 1})}", 303)
+
+
+routes = [Route("/group/give-up", show_give_up), Route("/group/give-up", give_up, methods=["POST"])]
