@@ -31,6 +31,11 @@ PAGE = (ROOT / "docs" / "guides" / "production.md").read_text()
 RUN_HANDLERS = "redbroker run shop:app --processes 2 --http 127.0.0.1:8080"
 WAIT_S = 90
 UNBILLED_ORDERS = "SELECT id FROM orders EXCEPT SELECT order_id FROM invoices"
+OVERTAKEN_ORDERS = """
+    SELECT order_id FROM (
+        SELECT order_id, lag(order_id) OVER (PARTITION BY customer ORDER BY invoices.id) AS previous_id
+        FROM invoices JOIN orders ON orders.id = order_id
+    ) AS billed WHERE order_id < previous_id"""
 BLOCKED_HANDLERS = "SELECT pid FROM pg_locks WHERE relation = 'invoices'::regclass AND NOT granted"
 
 
@@ -52,6 +57,8 @@ class Shop:
         self.probe_port = free_port()
         self.mail_port = free_port()
         self.mails: set[tuple[str, str, str]] = set()
+        self.is_provider_busy = True
+        self.refusals: list[int] = []
         self.accepted_ids: list[int] = []
         database_url = postgres.new_database()
         self.engine = sa.create_engine(database_url, poolclass=sa.NullPool)
@@ -102,14 +109,19 @@ class Shop:
         return process
 
     def start_mail_provider(self) -> None:
-        """Accept mails. Equal requests with the same idempotency key count as one."""
-        mails = self.mails
+        """Accept mails, unless it is busy. Equal requests with the same idempotency key count as one."""
+        shop = self
 
         class Provider(BaseHTTPRequestHandler):
             def do_POST(self) -> None:
                 message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
-                mails.add((self.headers["Idempotency-Key"], message["to"], message["text"]))
-                self.send_response_only(204)
+                if shop.is_provider_busy:
+                    status = 503 if len(shop.refusals) % 2 else 429
+                    shop.refusals.append(status)
+                else:
+                    status = 204
+                    shop.mails.add((self.headers["Idempotency-Key"], message["to"], message["text"]))
+                self.send_response_only(status)
                 self.end_headers()
 
         server = self.stack.enter_context(ThreadingHTTPServer(("127.0.0.1", self.mail_port), Provider))
@@ -126,6 +138,11 @@ class Shop:
             subscriptions += request("GET", port, "/healthz").json()["subscriptions"]
         return [subscription for subscription in subscriptions if subscription["group"] == group]
 
+    def list_waiting_attempts(self) -> list[int]:
+        """Return the number of failed attempts of each key that waits to be billed."""
+        group = json.loads(self.run("redbroker group describe billing --format json"))
+        return [key["attempts"] for key in group["waiting_keys"]]
+
     def has_outage(self, group: str) -> bool:
         return any(subscription.get("outage") for subscription in self.load_health(group))
 
@@ -135,9 +152,9 @@ class Shop:
             self.accepted_ids.append(response.json()["id"])
         return response
 
-    def order_many(self) -> None:
+    def order_many(self, country: str = "FR") -> None:
         for number in range(10):
-            self.order({"customer": f"customer-{number}", "cents": 100 * number, "country": "FR"}).raise_for_status()
+            self.order({"customer": f"customer-{number}", "cents": 100 * number, "country": country}).raise_for_status()
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
         with self.engine.connect() as db:
@@ -161,6 +178,7 @@ class Shop:
         assert [order_id for order_id, _, _ in totals] == self.accepted_ids
         invoices = self.query("SELECT order_id, cents FROM invoices ORDER BY order_id")
         assert invoices == [(order_id, cents) for order_id, _, cents in totals]
+        assert not self.query(OVERTAKEN_ORDERS)
         assert self.mails == {
             (f"invoice-{order_id}", customer, f"Please pay {cents} cents.") for order_id, customer, cents in totals
         }
@@ -218,16 +236,24 @@ def set_up_project(shop: Shop) -> None:
 
 
 def place_orders_and_find_dead_letter(shop: Shop) -> None:
-    """The mail provider is away for as long as all attempts at Bob's order take."""
+    """Orders from Italy fail for longer than the default attempts take. The mail provider is away, and then busy."""
     for cart, shown_response in re.findall(r"^\$ curl -s 127.0.0.1:8000/orders --json '(.*)'\n(.*)", PAGE, re.M):
         assert shop.order(json.loads(cart)).text == shown_response
     shop.follow("pytest -q")
     wait_until(lambda: shop.has_outage("mails"), WAIT_S)
-    wait_until(lambda: "KeyError" in shop.run("redbroker dlq list orders.dlq"), WAIT_S)
-    assert shop.query(UNBILLED_ORDERS) == [(2,)]
-    assert all(shop.passes(path) for path in ("/livez", "/readyz", "/metrics"))
     shop.start_mail_provider()
-    wait_until(lambda: shop.mails, WAIT_S)
+    shop.order_many("DE")
+    shop.order_many("IT")
+    shop.order_many("FR")
+    wait_until(lambda: sum(attempts >= 5 for attempts in shop.list_waiting_attempts()) == 11, WAIT_S)
+    assert len(shop.query(UNBILLED_ORDERS)) == 21
+    assert all(shop.passes(path) for path in ("/livez", "/readyz", "/metrics"))
+    assert set(shop.refusals) == {429, 503}
+    assert not any(health["retried"] for health in shop.load_health("mails"))
+    shop.is_provider_busy = False
+    wait_until(lambda: len(shop.mails) == 11, WAIT_S)
+    shop.follow("redbroker group describe billing")
+    shop.follow("redbroker group give-up billing orders:0:0 --yes")
     shop.follow("redbroker dlq list orders.dlq")
     shop.follow("redbroker dlq show orders.dlq 0:0")
 
