@@ -344,7 +344,8 @@ class TypedTopic(Generic[K, V]):
                          If it catches the CancelledError and returns, that counts as a success
         retry            when to handle a failed record again. Default: never
         dlq              the dead-letter topic for a record whose last attempt fails. Without one, that stops the app
-        undecodable      `raise` (stops the app), `skip` (counted) or `dead-letter`, the default with a `dlq`
+        undecodable      `raise` (stops the app), `skip` (counted) or `dead-letter`, the default with a `dlq`. With
+                         `Retry(attempts=None)`, such a record is retried by default
         delivery_limit   a record goes to the `dlq` after so many members in a row died or lost its partition
         fast_recovery    handle a backlog after a kill at almost the usual rate. In return, a record that kills its
                          process may kill one more before it goes to the `dlq`. It needs `exactly_once` and `dlq`, and

@@ -32,6 +32,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from typing import TYPE_CHECKING
 
 from redbroker.app.handlers.backlog import NO_OFFSET
+from redbroker.app.handlers.done_notes import DELIVERY_CHARACTERS, METADATA_MAX, DoneNotes
 from redbroker.app.handlers.record_marks import RecordMarks
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -40,10 +41,9 @@ from redbroker.base.types import TopicPartition
 from redbroker.client.types import OffsetAndMetadata
 from redbroker.engine.metadata.configs import METADATA_MIN
 from redbroker.machines.done_records import MARK as DONE_MARK
-from redbroker.machines.skipped_events import FEW_CHARACTERS_MAX, MARK
+from redbroker.machines.skipped_events import MARK
 
 if TYPE_CHECKING:
-    from redbroker.app.handlers.done_notes import DoneNotes
     from redbroker.app.handlers.skipped_events import SkippedEvents
     from redbroker.app.sending.result_buffer import ResultBuffer
     from redbroker.client.consumer.consumer import Consumer
@@ -60,9 +60,6 @@ COUNTED_BATCHES = 100
 """Batches whose deliveries are counted, if they have more offsets. Many can be done between two regular commits."""
 DELIVERIES_MAX = 250
 """Deliveries in one commit: metadata may have 4,096 characters."""
-METADATA_MAX = 4_096
-DELIVERY_CHARACTERS = 100
-"""The note of done records leaves so much of the metadata free."""
 DELIVERY_COMMIT_MS = 5_000
 """Timeout of a commit that counts a delivery. If it fails, the delivery is not counted."""
 
@@ -131,7 +128,6 @@ class SubscriptionCommits:
         self._consumer = consumer
         self.skipped_events = skipped_events
         self._done_notes = done_notes
-        self._metadata_max = METADATA_MAX  # until the cluster rejects that
         self._lost_commits = consumer.commits.watch_for_losses(has_transactions=buffer is not None)
         self._committable_offsets = committable_offsets
         self._redelivery_lock = redelivery_lock
@@ -411,9 +407,7 @@ class SubscriptionCommits:
         if self.skipped_events is None:
             return metadata
         ledger = self.skipped_events.advance(partition, offset)
-        ledger_room = max(len(ledger), FEW_CHARACTERS_MAX if self.skipped_events.may_skip else 0)
-        room = self._metadata_max - DELIVERY_CHARACTERS - ledger_room
-        done = self._done_notes.format(partition, offset, room, is_last=is_last) if self._done_notes else ""
+        done = self._done_notes.format(partition, offset, is_last=is_last) if self._done_notes else ""
         notes = f"{done} {ledger}".strip()
         if not notes:
             return metadata
@@ -425,7 +419,6 @@ class SubscriptionCommits:
 
     def _shrink_notes(self) -> None:
         """Keep to the least metadata that a cluster may allow, because this one has rejected a commit as too long."""
-        self._metadata_max = METADATA_MIN
         if self.skipped_events is not None and self._done_notes is not None:
             self.skipped_events.shrink()
             for partition, owned in self.partitions.items():

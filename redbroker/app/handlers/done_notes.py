@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import TopicPartition
+from redbroker.engine.metadata.configs import METADATA_MIN
 from redbroker.machines.done_records import DoneRecords, collect_ranges, format_done, name_key, name_type, parse_done
 
 if TYPE_CHECKING:
@@ -22,12 +23,18 @@ if TYPE_CHECKING:
     from redbroker.client.consumer.consumer import Consumer
     from redbroker.client.types import ConsumerRecord
 
+METADATA_MAX = 4_096
+DELIVERY_CHARACTERS = 100
+"""A note leaves so much of the metadata for the counts of deliveries."""
 FULL_SHARE = 0.8
 """Of the room in the metadata. The rest is for the records that are read already."""
 NAMED_RECORDS_MIN = 8
 """The offsets of fewer records are shorter than the name of their key."""
 RECORDS_PER_S = 100_000
 """A note is written anew at most so often that it goes over this many waiting records in a second."""
+UNMEASURED_MIN = 250
+UNMEASURED_SHARE = 0.05
+"""Between commits, a note is measured when so many more records are done, and such a share of those that wait."""
 RETRY_S = 0.2
 
 
@@ -54,6 +61,7 @@ class DoneNotes:
         self._consumer = consumer
         self._skipped_events = skipped_events
         self._writes = writes
+        self._metadata_max = METADATA_MAX  # until the cluster rejects that
         self._partitions: dict[TopicPartition, _Partition] = {}
         self.catching_up: set[TopicPartition] = set()
         """The partitions whose next record may be done already."""
@@ -90,7 +98,14 @@ class DoneNotes:
         owned.backlog.pass_over(end_offset)
         return True
 
-    def format(self, partition: TopicPartition, offset: int, room: int, *, is_last: bool) -> str:
+    def measure(self, partition: TopicPartition) -> None:
+        """Bring `is_full` up to date, because quick handlers could overfill the note between two commits."""
+        owned = self._partitions[partition]
+        unmeasured_max = max(UNMEASURED_MIN, len(owned.backlog.unfinished) * UNMEASURED_SHARE)
+        if owned.backlog.done_count - owned.tried_count >= unmeasured_max and self.is_writing(partition):
+            self._renew(partition, owned)
+
+    def format(self, partition: TopicPartition, offset: int, *, is_last: bool) -> str:
         """Bring the note up to date, and return it for a commit at `offset`; "" if no later record is done."""
         owned = self._partitions.get(partition)
         if owned is None:  # no record has arrived
@@ -101,7 +116,7 @@ class DoneNotes:
             return ""
         has_news = owned.tried_count != owned.backlog.done_count
         if has_news and self.is_writing(partition) and (is_last or time.monotonic() >= owned.next_try_s):
-            self._renew(partition, owned, room)
+            self._renew(partition, owned)
         return format_done(offset, owned.packed) if owned.end > offset else ""
 
     def is_ahead(self, partition: TopicPartition) -> bool:
@@ -139,6 +154,7 @@ class DoneNotes:
 
     def go_back(self, partition: TopicPartition, offset: int, metadata: str) -> None:
         """Continue with the note of this stored commit, because the cluster has rejected a later one as too long."""
+        self._metadata_max = METADATA_MIN
         owned = self._partitions.get(partition)
         if owned is not None:
             note = parse_done(offset, metadata) or owned.inherited
@@ -174,7 +190,8 @@ class DoneNotes:
                 owned.inherited = owned.inherited._replace(end=end_offset)
             owned.checked_epoch = epoch
 
-    def _renew(self, partition: TopicPartition, owned: _Partition, room: int) -> None:
+    def _renew(self, partition: TopicPartition, owned: _Partition) -> None:
+        room = self._metadata_max - DELIVERY_CHARACTERS - self._skipped_events.measure_ledger(partition)
         backlog = owned.backlog
         note = self._describe(partition, owned, names_keys=True)
         packed = note.pack()

@@ -146,9 +146,8 @@ class PartitionWork:
             self._shared_streak.count = 0
             return items
         duration_ms = math.ceil((self._clock.now_s() - began_s) * 1000)
-        was_held = items[0].key in self.backlog.held_keys
         done_items = self._sort_out(items, not_done or NotDone(()), duration_ms)
-        if was_held and self._has_failed(items[0]):
+        if self._has_failed(items[0]):
             self.waiting.yield_until(self.now_ms() + duration_ms)
         for item in done_items:
             if not self._has_failed(item):

@@ -237,7 +237,10 @@ class RecordProcessor:
         try:
             event_type, decoded = _decode_with_type(self._subscription, record)
         except Exception as error:
-            await self._handle_undecodable(record, error)
+            if self._subscription.retries_undecodable:
+                await self._retry_undecodable(record, error)
+            else:
+                await self._handle_undecodable(record, error)
             record_error(span, error)
             return None
         if event_type in self._handlers:
@@ -354,6 +357,12 @@ class RecordProcessor:
                 format_command("group describe", self._subscription.group),
                 exc_info=self._chain.tracebacks.share(error, name),
             )
+
+    async def _retry_undecodable(self, record: ConsumerRecord, error: Exception) -> None:
+        """Treat a record that cannot be decoded as one whose handler has failed."""
+        attempt = find_earlier_attempts(record, self._subscription.topic.name).attempts + 1
+        if failure := await self._retry(record, attempt, error):
+            raise NotDone([failure]) from None
 
     async def _handle_undecodable(self, record: ConsumerRecord, error: Exception) -> None:
         """Do what the option `undecodable` says: raise the error, make the record a dead letter, or skip it."""

@@ -49,6 +49,7 @@ class ReadLimits:
         total_count = sum(counts.values())
         reached = set()
         for partition, backlog in backlogs.items():
+            self._notes.measure(partition)
             reason = self._find_reason(partition, counts[partition], total_count)
             if reason is None:
                 continue

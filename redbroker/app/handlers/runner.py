@@ -237,11 +237,16 @@ class SubscriptionRunner(Runner, RebalanceListener):
             self.buffer.is_held = self._done_notes.is_held  # such results must not stop the polls of all partitions
             self.buffer.was_ahead = self._done_notes.was_ahead
         else:  # with a buffer, a dead letter is stored together with its commit
-            self.processor.find_failed_before = self.executor.find_failed_before
+            self.processor.find_failed_before = self._find_failed_before
         # Without idempotence, a repeated request could change the order of results that are sent concurrently.
         # With `keep_order`, a record whose result cannot be stored is retried before the next one of its key.
         if is_idempotent and not self.subscription.options["retry"].keep_order:
             self.processor.result_sender.start_next_handler = self.executor.release
+
+    def _find_failed_before(self, record: ConsumerRecord) -> int | None:
+        """Return the offset of a waiting record that keeps each commit from covering this one, or None."""
+        is_held = self._done_notes.is_held(TopicPartition(record.topic, record.partition), record.offset)
+        return self.executor.find_failed_before(record) if is_held else None
 
     def _handle(self, records: list[ConsumerRecord]) -> Coroutine[Any, Any, None]:
         """Return the work of one call, for the executor."""

@@ -116,9 +116,11 @@ class SkippedEvents:
             owned.encoded = owned.ledger.encode()
         return owned.encoded
 
-    @property
-    def may_skip(self) -> bool:
-        return self._types is not None
+    def measure_ledger(self, partition: TopicPartition) -> int:
+        """Return how many characters of the metadata must be left for the ledger, which may yet grow."""
+        owned = self._partitions.get(partition)
+        length = 0 if owned is None else len(owned.encoded)
+        return length if self._types is None else max(length, FEW_CHARACTERS_MAX)
 
     def count_skips(self, partition: TopicPartition) -> int:
         """Return how many skipped events no commit has passed."""
@@ -126,9 +128,10 @@ class SkippedEvents:
         return 0 if owned is None else len(owned.skips)
 
     def find_first_skips(self, partition: TopicPartition) -> dict[str, int]:
-        """Return the first offset of each type of skipped events that is not in the ledger. Call it after `advance`."""
+        """Return the first offset of each type of skipped events that is not in the ledger."""
         owned = self._partitions.get(partition)
-        return {} if owned is None else {type_name: offset for offset, type_name in reversed(owned.skips)}
+        newest_first = [] if owned is None else sorted(owned.skips, reverse=True)
+        return {type_name: offset for offset, type_name in newest_first}
 
     def has_copies(self, partition: TopicPartition) -> bool:
         """Return whether a partition has resent events. Only a commit that passes them says which ones were taken."""

@@ -12,7 +12,7 @@ from redbroker.app.config import SubscriptionConfig
 from redbroker.app.handlers.batch_context import BatchContext
 from redbroker.app.handlers.event_group import EventGroup
 from redbroker.app.handlers.handler_inbox import HandlerInbox
-from redbroker.app.retries import USUAL_ATTEMPTS_MAX, Retry
+from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX, Retry
 from redbroker.app.topics.declared import DeclaredTopic
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers, check_whole_number
@@ -263,6 +263,11 @@ class Subscription:
         """What to do with a record that cannot be decoded. Default: `dead-letter` with a `dlq`, otherwise `raise`."""
         default: Undecodable = "raise" if self.dlq is None else "dead-letter"
         return self.options["undecodable"] or default
+
+    @property
+    def retries_undecodable(self) -> bool:
+        """Whether a record that cannot be decoded waits for a fix, too: the deployed type may be what is wrong."""
+        return self.options["retry"].attempts == UNLIMITED_ATTEMPTS and self.options["undecodable"] is None
 
     @property
     def retry_topics(self) -> list[str]:

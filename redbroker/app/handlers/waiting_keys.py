@@ -249,7 +249,10 @@ class WaitingKeys:
     def _probe_oldest(self) -> None:
         """Try the oldest suspect before other records. If the outage has just ended, the partition stays in order."""
         if self._suspects and not (self._backlog.is_parallel or self.away_keys):
-            self.probe(next(iter(self._suspects)))
+            key = next(iter(self._suspects))
+            self.probe(key)
+            if isinstance(key, int):  # the order of the partition is all the order that such a record has
+                self._yields_until_ms = 0
 
     def _cancel_untried_probes(self) -> None:
         """Start no record out of its order, now that calls succeed."""

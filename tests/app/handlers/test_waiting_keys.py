@@ -16,9 +16,11 @@ from redbroker.app.handlers import read_limits
 from redbroker.app.handlers.commits import parse_metadata
 from redbroker.client.connection import Connection
 from redbroker.client.types import OffsetAndMetadata
+from tests.support.apps import host_of
 from tests.support.reading import FIRST, committed, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
+from tests.support.waiting_records import UNTIL_FIXED, History
 
 HOUR_S = 3_600
 
@@ -340,3 +342,48 @@ async def test_a_backoff_may_begin_before_its_task_is_returned() -> None:
             loop.set_task_factory(earlier_factory)
     assert len(early_starts) == 1
     assert bank.calls == [("bad", 1), ("bad", 2)]
+
+
+async def test_a_key_that_waits_for_its_fix_is_reported_as_an_error_once(caplog: pytest.LogCaptureFixture) -> None:
+    history = History("redis://localhost:1", {"ann"})
+    async with history.app.test() as t:
+        await history.send(["ann", "ann", "bob"])
+        await t.advance("5m")
+        assert history.failure_count > 30
+        history.broken = ()
+        await t.advance("10s")
+    assert history.done == [2, 0, 1]
+    [error] = [record.message for record in caplog.records if record.levelno >= logging.WARNING]
+    assert error.startswith("orders:0:0 has failed 5 times, and its key waits until it succeeds: ConnectionError")
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("retry", [UNTIL_FIXED, Retry(attempts=1, outage_on=(TimeoutError,))])
+async def test_a_key_whose_calls_time_out_leaves_time_for_the_others(valkey: Server, retry: Retry) -> None:
+    app = RedBroker(valkey.url)
+    hooks = app.topic("hooks", key=str, value=str, partitions=1)
+    delivered = []
+
+    @hooks.subscribe(group="delivery", retry=retry, dlq="dead")
+    async def deliver(customer: str) -> None:
+        await asyncio.sleep(3 if customer == "gone" else 0.01)
+        if customer == "gone":
+            raise TimeoutError
+        delivered.append(customer)
+
+    async with app:
+        await until(lambda: app.health()["subscriptions"][0]["partitions"])
+        customers = ["gone"] * 100 + [str(number) for number in range(50)]
+        await asyncio.gather(*(hooks.send(customer, key=customer) for customer in customers))
+        await until(lambda: len(delivered) == 50, timeout_s=5)
+
+
+@pytest.mark.parametrize(("undecodable", "expected"), [(None, [2]), ("dead-letter", [1, 2])])
+async def test_a_record_that_cannot_be_decoded_waits_for_its_fix_by_default(undecodable, expected) -> None:
+    history = History("redis://localhost:1", dlq="dead", undecodable=undecodable)
+    async with history.app.test() as t:
+        await host_of(history.app).declared.sender.store("orders", b"no number", b"ann", ())
+        await history.send(["ann", "bob"], first=1)
+        await t.advance("1m")
+        assert history.done == expected
+        assert len(await t.records("dead")) == len(expected) - 1

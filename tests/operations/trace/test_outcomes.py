@@ -117,7 +117,12 @@ async def test_passed_on_headers_of_a_dead_letter_make_a_record_of_its_own(
     assert ("repair: redbroker group rerun pager alerts 0:0" in rows) == (state == "dead")
 
 
-async def test_a_dead_letter_behind_a_waiting_record_says_that_it_may_be_handled_again(valkey: Server) -> None:
+@pytest.mark.parametrize("is_noted", [False, True])
+async def test_a_dead_letter_behind_a_waiting_record_may_be_handled_again_unless_the_commit_notes_it(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, is_noted: bool
+) -> None:
+    if not is_noted:  # as in 0.10
+        monkeypatch.setattr("redbroker.app.handlers.done_notes.DoneNotes.is_writing", lambda *_: False)
     errors = {"before": KeyError, "slow": ValueError, "behind": KeyError}
     successes = []
 
@@ -153,13 +158,13 @@ async def test_a_dead_letter_behind_a_waiting_record_says_that_it_may_be_handled
             for order in errors:
                 await service.send("orders", order, key=order.encode())
             await asyncio.sleep(10)
-            assert await examine() == (NOT_COMMITTED, 1, 0)
-        assert await examine() == (WAITS_AGAIN, 0, 1)
+            assert await examine() == (("", 0, 0) if is_noted else (NOT_COMMITTED, 1, 0))
+        assert await examine() == (("", 0, 0) if is_noted else (WAITS_AGAIN, 0, 1))
         errors.clear()
         async with build_service():
             await asyncio.sleep(10)
-        assert successes == ["slow", "behind"]
-        assert await examine() == (MAYBE_HANDLED_AGAIN, 1, 0)
+        assert successes == (["slow"] if is_noted else ["slow", "behind"])
+        assert await examine() == (("", 0, 0) if is_noted else (MAYBE_HANDLED_AGAIN, 1, 0))
 
 
 async def test_a_job_that_has_expired_is_neither_done_nor_cancelled(valkey: Server) -> None:
