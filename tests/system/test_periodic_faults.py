@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from redbroker import Connection, RedBroker, Retry
-from redbroker.app.calls.outages import Dependency
 from redbroker.app.jobs.locked_partition import LockedPartition
+from redbroker.app.jobs.outages.job_outages import JobOutages
 from redbroker.app.jobs.reporter import Reporter
 from redbroker.base.errors import KafkaError
 from redbroker.broker.connections.handshakes import Handshakes
@@ -95,21 +95,21 @@ async def test_the_console_goes_on_sampling(valkey: Server, fail_once: FailOnce)
 
 
 @pytest.mark.virtual_time
-async def test_a_job_that_waits_for_an_outage_gets_its_turn(valkey: Server, fail_once: FailOnce) -> None:
-    wakes = fail_once(Dependency, "_wake")
+async def test_the_outage_of_a_queue_is_checked_again(valkey: Server, fail_once: FailOnce) -> None:
+    checks = fail_once(JobOutages, "_forget_absent")
     app = RedBroker(valkey.url)
     queue = app.queue("charges", value=int, retry=Retry(attempts=3, outage_on=(ConnectionError,)))
     charged = []
 
     @queue.worker()
     async def charge(number: int) -> None:
-        if not wakes:
+        if len(checks) < 2:
             raise ConnectionError
         charged.append(number)
 
     async with app:
         await queue.send(7)
-        await until(lambda: charged, timeout_s=10)
+        await until(lambda: charged, timeout_s=20)
 
 
 def make_app_with_long_jobs(url: str) -> tuple[RedBroker, Any]:

@@ -104,6 +104,10 @@ class FaultRule:
         """Return whether an outage has explained the failures of this suspect."""
         return self.suspects[key].since < self._recovered
 
+    def is_accused(self, key: Hashable) -> bool:
+        """Return whether the next failure of a key would count."""
+        return key in self._accused and not self._has_new_suspect
+
     def list_accused(self) -> list[Hashable]:
         """Return the keys whose next failure would count."""
         return [] if self._has_new_suspect else list(self._accused)

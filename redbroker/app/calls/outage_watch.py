@@ -125,17 +125,20 @@ class OutageWatch:
         *,
         was_at_fault: bool = False,
         uses_database: bool = False,
+        work: Hashable = None,
     ) -> Verdict:
         """Return what becomes of work whose call has failed.
 
         was_at_fault   whether `is_at_fault` was true after an earlier attempt of this work
         uses_database  whether each call needs the database of an inbox
+        work           takes the place of `key` for `AWAY`, if calls of one key can lose their connections together
         """
+        work = key if work is None else work
         finding = await self._probes.examine(error, uses_database=uses_database)
         if finding is Finding.AWAY:
-            self._move(key, PROBED)
-            self._interruptions.pop(key, None)
-            self._excuse(PROBED, key, error)
+            self._move(work, PROBED)
+            self._interruptions.pop(work, None)
+            self._excuse(PROBED, work, error)
             return Verdict.AWAY
         if finding is Finding.AS_LISTED or retry._lists_as_outage(error):
             self._move(key, function)
@@ -144,9 +147,9 @@ class OutageWatch:
                 return Verdict.COUNTS
             self._excuse(function, key, error)
             return Verdict.SUSPECT
-        if finding is Finding.INTERRUPTED and self._interruptions[key] < INTERRUPTIONS_MAX:
-            self._move(key, PROBED)
-            self._interruptions[key] += 1
+        if finding is Finding.INTERRUPTED and self._interruptions[work] < INTERRUPTIONS_MAX:
+            self._move(work, PROBED)
+            self._interruptions[work] += 1
             return Verdict.AWAY
         self.forget(key)
         return Verdict.COUNTS
@@ -176,6 +179,10 @@ class OutageWatch:
             return True
         self._log(PROBED)
         return False
+
+    def is_accused(self, function: Hashable, key: Hashable) -> bool:
+        """Return whether the next failure of a key would count."""
+        return key in self.failed_keys and self._rules[function].is_accused(key)
 
     def list_accused(self) -> list[Hashable]:
         """Return the keys whose next failure would count. Each round of probes should try them."""

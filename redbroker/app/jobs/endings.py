@@ -28,8 +28,8 @@ from redbroker.jobs.store import ResultDroppedError
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
     from redbroker.app.jobs.failure_callbacks import FailureCallbacks
-    from redbroker.app.jobs.job_outages import JobOutages
     from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.jobs.outages.job_outages import JobOutages
     from redbroker.app.jobs.reporter import Reporter
     from redbroker.app.jobs.sets.keeper import SetKeeper
     from redbroker.app.sending.sender import Sender
@@ -158,7 +158,7 @@ class JobEndings:
                 group=self._queue.name,
                 before=history,
                 tracebacks=self._tracebacks,
-                hint=self._outages.outages.format_hint(error, retry),
+                hint=self._outages.watch.format_hint(error, retry),
             )
         else:
             name = format_record_position(history.topic, history.partition, history.offset)

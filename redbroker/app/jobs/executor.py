@@ -14,7 +14,7 @@ from functools import partial
 from types import MethodType
 from typing import TYPE_CHECKING
 
-from redbroker.app.calls.permit import START_PERMIT, Permit
+from redbroker.app.calls.permit import START_PERMIT
 from redbroker.app.calls.result_waits import IN_LENT_SLOT, ON_RESULT_WAIT
 from redbroker.app.calls.threads import HELD_BY_THREADS
 from redbroker.app.jobs.locked_partition import TOPIC_DELETED_CODES, LockedJob
@@ -28,12 +28,12 @@ from redbroker.jobs.repeated import call_with_retries
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
     from redbroker.app.calls.supervisor import Supervisor
-    from redbroker.app.jobs.job_outages import JobOutages
     from redbroker.app.jobs.job_processor import JobProcessor
     from redbroker.app.jobs.lending.lent_slots import LentSlots
     from redbroker.app.jobs.lending.search_pace import SearchPace
     from redbroker.app.jobs.limits.limiter import Limiter
     from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.jobs.outages.job_outages import JobOutages
     from redbroker.app.jobs.worker import Worker
     from redbroker.jobs.store import QueueStore
 
@@ -90,8 +90,6 @@ class JobExecutor:
         self._supervisor = supervisor
         self._limiter = limiter
         self._outages = outages
-        outages.limiter = limiter
-        outages.on_change = self._use_outage_change
         self._context = contextvars.copy_context()
         self._loop = asyncio.get_running_loop()
         self._return_timer: asyncio.TimerHandle | None = None
@@ -105,6 +103,7 @@ class JobExecutor:
         """If no more jobs than this wait or run, more should be locked. The fetcher adjusts it."""
         self.has_room = asyncio.Event()
         """It is set when `refill_threshold` is reached, or may have been. The fetcher clears it."""
+        outages.on_room = self.has_room.set
 
     @property
     def longest_running_s(self) -> float:
@@ -115,7 +114,7 @@ class JobExecutor:
     def start_waiting_jobs(self) -> None:
         """Start waiting jobs until `concurrency` of them run. Jobs whose lock was lost meanwhile are dropped.
 
-        Jobs that were held for an outage come first, and those of a function that waits for one are put back.
+        Jobs that must wait for an outage are put back.
 
         If some still wait, set a timer that puts them back into the queue after `WAIT_S_MAX`, for other processes.
         """
@@ -123,14 +122,10 @@ class JobExecutor:
         running = self.jobs.running
         create_task = self._loop.create_task
         now_s = self._loop.time()
-        outages = self._outages
-        if outages.turns:
-            self._start_turns()
+        paces = self._outages.paces
         while waiting and len(running) < self.concurrency:
             job = waiting.popleft()
-            if outages.closed and job.is_locked and not outages.admit(job, self._processor.find_function(job.record)):
-                continue
-            if job.is_locked:
+            if job.is_locked and (not paces or self._admit(job)):
                 running.add(job)
                 job.since_s = now_s
                 job.task = create_task(self._run_job(job), context=self._context.copy())
@@ -148,11 +143,6 @@ class JobExecutor:
     def _fill_lent_slots(self) -> None:
         """Start jobs that may be awaited in the lent slots. Return the jobs ahead of them to the queue."""
         slots = self.lent_slots
-        outages = self._outages
-        for turn in list(outages.turns):
-            if slots.count_free() and turn.job.is_locked and slots.may_borrow(turn.job):
-                outages.turns.remove(turn)
-                self._start_in_lent_slot(turn.job, turn.permit)
         while self.jobs.waiting and slots.count_free():
             job = self.jobs.waiting.popleft()
             if not job.is_locked:
@@ -160,57 +150,49 @@ class JobExecutor:
             if not slots.may_borrow(job):
                 job.finish("return")
                 self.search_pace.note_returned(job.record)
-            elif not outages.closed or outages.admit(job, self._processor.find_function(job.record)):
+            elif self._admit(job):
                 self._start_in_lent_slot(job)
 
-    def _start_in_lent_slot(self, job: LockedJob, permit: Permit | None = None) -> None:
+    def _start_in_lent_slot(self, job: LockedJob) -> None:
         self.search_pace.note_found()
         context = self._context.copy()
         context.run(IN_LENT_SLOT.set, True)
         self.jobs.running.add(job)
         job.since_s = self._loop.time()
-        job.task = self._loop.create_task(self._run_job(job, permit), context=context)
+        job.task = self._loop.create_task(self._run_job(job), context=context)
 
-    def _start_turns(self) -> None:
-        """Run held jobs again that have their turn, until `concurrency` jobs run."""
-        turns = self._outages.turns
-        while turns and len(self.jobs.running) < self.concurrency:
-            turn = turns.popleft()
-            job = turn.job
-            if not job.is_locked:
-                self._outages.drop(turn)
-                continue
-            self.jobs.running.add(job)
-            job.since_s = self._loop.time()
-            job.task = self._loop.create_task(self._run_job(job, turn.permit), context=self._context.copy())
+    def _admit(self, job: LockedJob) -> bool:
+        """Return whether a job may have a slot. If it must wait for an outage, put it back."""
+        function = self._processor.find_function(job.record)
+        if function is None or function not in self._outages.paces or self._processor.has_expired(job):
+            return True
+        has_room = self._limiter is None or self._limiter.has_room_for(job)
+        if self._outages.admit(job, function, has_room=has_room):
+            return True
+        if self._limiter is not None:
+            self._limiter.note_dropped(job)
+        return False
 
-    def _use_outage_change(self) -> None:
-        """Start the held jobs that have their turn, and let the fetcher check whether it may lock more."""
-        self._start_turns()
-        self._fill_lent_slots()
-        self.has_room.set()
-
-    async def _run_job(self, job: LockedJob, permit: Permit | None = None) -> None:
+    async def _run_job(self, job: LockedJob) -> None:
         """Process a job unless it is cancelled or expired, and start the next ones.
 
-        A job that was held for an outage brings its `permit`. An unexpected error stops the runner.
+        An unexpected error stops the runner.
         """
         process = self._processor.process
         lent_slots = self.lent_slots
         ON_RESULT_WAIT.set(MethodType(lent_slots.report, job))  # a cheaper `partial`
         record = job.record
         header_names = dict(record.headers) if record.headers else ()  # cheaper than a call for each option
+        permit = None
         try:
             has_expired = EXPIRES_HEADER in header_names and self._processor.has_expired(job)
             if has_expired:
-                self._outages.note_no_permit(self._processor.find_function(record))
                 if self._limiter is not None:
                     self._limiter.note_dropped(job)
             elif self._limiter is not None:
                 await job.confirm_lock()  # a job that is another's by now must not use up a rate
-                permit = permit or await self._limiter.take_permit(job)
+                permit = await self._limiter.take_permit(job)
                 if permit is None:
-                    self._outages.note_no_permit(self._processor.find_function(job.record))
                     return
                 HELD_BY_THREADS.set(permit)
                 START_PERMIT.set(permit)
@@ -239,9 +221,7 @@ class JobExecutor:
             self.ended_count += 1
             if job in lent_slots.waits:
                 lent_slots.forget(job)
-            if job in self._outages.held:
-                self._outages.note_ended(job)
-            if jobs.waiting or self._outages.turns:
+            if jobs.waiting:
                 self.start_waiting_jobs()
             if len(jobs.running) + len(jobs.waiting) <= self.refill_threshold or lent_slots.waits:
                 self.has_room.set()
@@ -286,7 +266,6 @@ class JobExecutor:
         """Return all jobs that do not run to the queue, because the app stops."""
         if self._return_timer is not None:
             self._return_timer.cancel()
-        self._outages.return_all()
         while self.jobs.waiting:
             self.jobs.waiting.pop().finish("return")
 

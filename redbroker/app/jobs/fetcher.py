@@ -26,13 +26,13 @@ from redbroker.jobs.levels import PriorityOrder
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.executor import JobExecutor
-    from redbroker.app.jobs.job_outages import JobOutages
     from redbroker.app.jobs.job_processor import JobProcessor
     from redbroker.app.jobs.limits.limiter import Limiter
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.locks import JobLocks
     from redbroker.app.jobs.membership import ShareMembership
     from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.jobs.outages.job_outages import JobOutages
     from redbroker.app.jobs.records import BatchDecoder
     from redbroker.app.jobs.reporter import Reporter
     from redbroker.client.clock import Clock
@@ -45,6 +45,8 @@ SOON_S = 0.1
 """The prefetched jobs should all start within this time."""
 PREFETCH_MAX = 5_000
 """How many jobs can wait in this process."""
+RESTING_MAX = 1_000_000
+"""So many jobs of a partition can wait for an outage before they hold up newer ones."""
 READ_BYTES = 4 << 20
 READ_WAIT_S = 60.0
 ERROR_BACKOFF_S = 0.5
@@ -170,7 +172,7 @@ class JobFetcher:
             # Read again when half of the prefetch is used up, or without prefetch, when one slot is free.
             executor.refill_threshold = capacity - max(1, prefetch.size // 2)
             held_count = len(executor.jobs.running) + len(executor.jobs.waiting)
-            max_jobs = self._outages.count_lockable(capacity - held_count)
+            max_jobs = capacity - held_count if self._outages.can_start_any else 0
             if self._limiter is not None:
                 max_jobs = self._limiter.count_lockable(max_jobs)
             self._has_room = held_count <= executor.refill_threshold and max_jobs > 0 and not self._holds_suspect_job()
@@ -196,7 +198,7 @@ class JobFetcher:
         """Return whether a lent slot is free, and nothing else keeps jobs from starting."""
         if not self._executor.lent_slots.count_free() or self._is_paused or self._holds_suspect_job():
             return False
-        return self._outages.count_lockable(1) > 0 and (self._limiter is None or self._limiter.count_lockable(1) > 0)
+        return self._outages.can_start_any and (self._limiter is None or self._limiter.count_lockable(1) > 0)
 
     async def _search(self) -> None:
         """Lock jobs once for the lent slots, and wait until the next read is due, or a job waits or ends."""
@@ -237,12 +239,12 @@ class JobFetcher:
         """Return whether this process has an unfinished job that may kill it. Meanwhile, it locks no other jobs.
 
         A job is suspect if its previous lock expired, as when its process dies, and this attempt can be its last. One
-        that is held for an outage has run without harm, and one that waits for a result may need other jobs.
+        that waits for a result may need other jobs.
         """
         job = self._suspect_job
         if job is None or not job.is_locked:
             return False
-        return job not in self._outages.held and not self._executor.lent_slots.is_lender(job)
+        return not self._executor.lent_slots.is_lender(job)
 
     async def _wait_for_room(self) -> None:
         """Wait until jobs have finished, or a limit has room. Meanwhile, count the waiting jobs for `health`."""
@@ -270,13 +272,13 @@ class JobFetcher:
         """
         # Jobs that are parked need no slot. If there were some, more may follow, and other jobs wait behind them.
         is_parking = self._parked_count > 0
-        max_jobs = self._outages.count_lockable(max_jobs + min(PREFETCH_MAX, 2 * self._parked_count))
+        max_jobs += min(PREFETCH_MAX, 2 * self._parked_count)
         self._parked_count = 0
         locked_count = 0
         errors = list[KafkaError]()
         # Jobs that wait for another version of the app, or for the end of an outage, are put back. They must not
         # block other jobs. So the limit of jobs in flight is raised, and `_prepare_read` prefers new jobs.
-        put_back_count = self._processor.unknown_job_count + self._outages.count_put_back()
+        put_back_count = RESTING_MAX if self._outages.resting.functions else self._processor.unknown_job_count
         self._set_in_flight_max(self._locks.limits.in_flight_max + put_back_count)
         for level in self._priority_order.choose_order():
             partitions = self._prepare_read(level, puts_jobs_back=put_back_count > 0 or is_parking or is_search)
@@ -292,9 +294,9 @@ class JobFetcher:
             if locked_count:  # start them now, because a quota can delay the next read
                 self._locks.has_locks.set()
                 self._reporter.has_activity.set()
-                earlier_count = self._outages.count_put_back()
+                earlier_count = self._outages.resting.added_count
                 self._executor.start_waiting_jobs()
-                self._parked_count += max(0, self._outages.count_put_back() - earlier_count)
+                self._parked_count += self._outages.resting.added_count - earlier_count
             if locked_count >= max_jobs:
                 break
         if self._failed_partitions and not self._store.has_only_kafka_apis:

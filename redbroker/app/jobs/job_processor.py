@@ -3,7 +3,7 @@
     returns ──► its result is stored, if the sender wants it ──► accepted
     raises  ──► attempts left: released, and locked again after the backoff of `Retry`
              └── none, or it cannot be decoded: stored in the dead-letter topic, then accepted
-    raises because of an outage ──► held, and run again later in the same attempt: see `job_outages.py`
+    raises because of an outage ──► returned, and run again later in the same attempt: see `outages/`
     is cancelled, or has expired ──► accepted
     calls what this process does not know ──► returned, for a process with another version of the app
 
@@ -22,8 +22,8 @@ import math
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from redbroker.app.calls.fault_rule import Call
 from redbroker.app.calls.handler import Handler
-from redbroker.app.calls.outage_rule import EARLY_CALL, Call
 from redbroker.app.calls.processes.template import TemplateError
 from redbroker.app.calls.soft_timeout import limit_test_thread
 from redbroker.app.calls.timed_out_calls import JOB_FIX
@@ -59,9 +59,9 @@ from redbroker.jobs.repeated import call_with_retries
 
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
-    from redbroker.app.jobs.job_outages import JobOutages
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.jobs.outages.job_outages import JobOutages
     from redbroker.app.jobs.own_process import OwnProcesses
     from redbroker.app.jobs.reporter import Attempts, Reporter
     from redbroker.app.jobs.worker import Worker
@@ -235,7 +235,7 @@ class JobProcessor:
     async def process(self, job: LockedJob, span: Any, start_by_s: float = math.inf) -> None:
         """Decode a job, call its function, and finish the job: as succeeded, for a retry, or as a dead letter.
 
-        If an outage has caused a failure, the job stays locked instead, and is among the `held` ones of `JobOutages`.
+        If an outage has caused a failure, the job goes back instead, and loses no attempt.
 
         This does not wait for the job's acknowledgement, which is sent in the background. `span` is the tracing span of
         the attempt, or None. Raises KafkaError if the dead letter or the state cannot be stored, and TemplateError if
@@ -285,14 +285,14 @@ class JobProcessor:
             context.followed = attempt
             if is_in_set:
                 context.set = find_set_of_job(self._sender, record)
-            context._expects_outage = functools.partial(self._outages.expects_outage, job, callee.retry)
+            context._expects_outage = functools.partial(self._outages.expects_outage, job, callee.name, callee.retry)
         began_s = self._now_s()
         if began_s >= start_by_s:
             if attempt is not None:
                 await attempt.store_returned()
             job.finish("return")
             return
-        call = self._outages.outages.begin_call(callee.name)
+        call = self._outages.watch.begin_call(callee.name)
         earlier_skip_count = self._counts.inbox_skipped
         try:
             if attempt is None:
@@ -313,15 +313,15 @@ class JobProcessor:
             if callee.signature is not None:
                 callee.signature.add_advice(error)
             record_error(span, error)
-            if await self._hold_for_outage(job, attempt, callee, call, error):
+            if await self._put_back_for_outage(job, attempt, callee, call, error):
                 return
             callee.stats.add(duration_s, failed=True)
             await self._handle_failure(job, attempt, callee.retry, error)
             return
         callee.stats.add(self._now_s() - began_s)
-        # A call that an inbox has skipped does not show that an outage is over.
-        if call is not EARLY_CALL and self._counts.inbox_skipped == earlier_skip_count:
-            self._outages.note_success(job, callee.name, call)
+        if self._outages.paces:
+            is_skipped = self._counts.inbox_skipped != earlier_skip_count  # that does not show that an outage is over
+            self._outages.note_answer(job, callee.name, success=None if is_skipped else call)
         if job.attempt > 1:
             self._reporter.note_error(job, NO_ERROR)  # delete the error of the previous attempt
         if attempt is not None:
@@ -366,13 +366,16 @@ class JobProcessor:
         if retry.attempts != 1 or self.has_expired(job):  # its only attempt is kept while it can still start in time
             job.finish("release")
 
-    async def _hold_for_outage(
+    async def _put_back_for_outage(
         self, job: LockedJob, attempt: Attempt | None, callee: Callee, call: Call, error: Exception
     ) -> bool:
         """Return True if a job that has failed waits for the end of an outage, and so uses no attempt."""
-        if not await self._outages.excuses(job, callee.name, call, error, callee.retry):
+        delay_s = await self._outages.excuse(job, callee.name, call, error, callee.retry)
+        if delay_s is None:
             return False
         is_cancelled = attempt is not None and await attempt.store_returned()
+        if not is_cancelled:
+            self._outages.put_back(job, callee.name, delay_s)
         return not is_cancelled
 
     def _create_attempt(self, job: LockedJob) -> Attempt:

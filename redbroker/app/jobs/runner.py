@@ -5,7 +5,7 @@
         └─────────────────────────── room for more jobs ◄─────────────────────────┘
 
 Meanwhile, `JobLocks` renews the locks of the waiting and running jobs. If the queue has limits, `Limiter` decides
-which jobs may start. `JobOutages` holds jobs back while something that they need is away.
+which jobs may start. `JobOutages` puts jobs back while something that they need is away.
 """
 
 from __future__ import annotations
@@ -26,7 +26,6 @@ from redbroker.app.jobs.dead_jobs import DeadJobs
 from redbroker.app.jobs.executor import HeldJobs, JobExecutor
 from redbroker.app.jobs.fetcher import JobFetcher
 from redbroker.app.jobs.finished_jobs import FinishedJobs
-from redbroker.app.jobs.job_outages import JobOutages
 from redbroker.app.jobs.job_processor import JobProcessor
 from redbroker.app.jobs.lending.lent_slots import Demand, LentSlots
 from redbroker.app.jobs.lending.search_pace import SearchPace
@@ -35,6 +34,7 @@ from redbroker.app.jobs.limits.limiter import Limiter
 from redbroker.app.jobs.limits.parked_jobs import RemovedLimits
 from redbroker.app.jobs.locks import FirmLocks, JobLocks
 from redbroker.app.jobs.membership import ShareMembership
+from redbroker.app.jobs.outages.job_outages import JobOutages
 from redbroker.app.jobs.records import BatchDecoder
 from redbroker.app.jobs.reporter import LimitReporter, Reporter
 from redbroker.app.jobs.scheduler import Scheduler
@@ -133,15 +133,13 @@ class QueueRunner(Runner):
             clock,
             create_probes(),
             functions=worker.targets,
-            has_untried=self._has_waiting_job,
-            can_hold=not store.has_only_kafka_apis,
+            can_return=not store.has_only_kafka_apis,
         )
-        self.outages = self._job_outages.outages
         self._shown_names = {name: name or function_names for name in worker.targets}
         self._outage_reporter = OutageReporter(
             engine, queue.name, get_member_id=lambda: member_id, list_outages=self._list_outages
         )
-        self.outages.on_change = self._outage_reporter.wake
+        self._job_outages.watch.on_change = self._outage_reporter.wake
         processor = JobProcessor(
             queue,
             worker,
@@ -152,7 +150,6 @@ class QueueRunner(Runner):
             reporter=self.reporter,
             outages=self._job_outages,
         )
-        self._find_function = processor.find_function
         self._limiter = None
         self._limit_reporter = None
         if limits := worker.collect_limits(queue.limit):
@@ -261,14 +258,16 @@ class QueueRunner(Runner):
         jobs = self._jobs
         reader = self._fetcher.reader
         oldest_waiting_ms = jobs.waiting[0].record.timestamp_ms if jobs.waiting else reader.oldest_ms
+        resting_count, oldest_resting_ms = self._job_outages.resting.measure(self._clock.now_s())
         oldest_waiting_s = 0.0
-        if oldest_waiting_ms is not None:
-            oldest_waiting_s = max(0, self._clock.now_ms() - oldest_waiting_ms) / 1000
+        for timestamp_ms in (oldest_waiting_ms, oldest_resting_ms):
+            if timestamp_ms is not None:
+                oldest_waiting_s = max(oldest_waiting_s, (self._clock.now_ms() - timestamp_ms) / 1000)
         return {
             "queue": self.queue.name,
             "state": "running" if self._membership.has_joined or self.first_job else "joining",
             "partitions": len(self._membership.partitions),
-            "waiting": len(jobs.waiting) + self._job_outages.count_waiting() + reader.unread,
+            "waiting": len(jobs.waiting) + resting_count + reader.unread,
             "oldest_waiting_s": oldest_waiting_s,
             "running": len(jobs.running),
             "awaiting_results": self._lent_slots.lender_count,
@@ -281,8 +280,8 @@ class QueueRunner(Runner):
             "expired": counts.expired,
             "results_dropped": counts.results_dropped,
             "functions": self.reporter.describe_functions(),
-            "outage": self.outages.health(),
-            "outages": self.outages.count,
+            "outage": self._job_outages.health(),
+            "outages": self._job_outages.watch.count,
         }
 
     def _list_outages(self) -> list[ReportedOutage]:
@@ -291,13 +290,6 @@ class QueueRunner(Runner):
             ReportedOutage(self._shown_names[function], outage["since_ms"], outage["reason"])
             for function, outage in self._job_outages.list_outages().items()
         ]
-
-    def _has_waiting_job(self, function: str) -> bool:
-        """Return whether a job of a function can start next, as far as known here."""
-        is_only_function = len(self._shown_names) == 1
-        if is_only_function and self._fetcher.reader.unread:
-            return True
-        return any(self._find_function(job.record) == function for job in self._jobs.waiting)
 
     def list_due_steps(self) -> list[DueStep]:
         """Return the heartbeats, reads, acknowledgements and scheduled sends that should succeed now."""
@@ -331,6 +323,7 @@ class QueueRunner(Runner):
         renew_task = start(self._locks.renew_regularly())
         # `_drain` cancels these tasks first. Renewals and reports continue until the last job has ended.
         background_work = [self._membership.run(), self._finished_jobs.run(), self._outage_reporter.run()]
+        background_work.append(self._job_outages.run())
         background_work += [scheduler.run() for scheduler in self._schedulers]
         if self._has_real_redis and self._firm_locks.depends_on_function:
             background_work.append(self._firm_locks.soften_regularly(self._locks))
@@ -382,7 +375,7 @@ class QueueRunner(Runner):
         if known_topics != set(self.queue.topics):
             return ALREADY_DUE
         engine = require_redis(self._engine)
-        if engine.shares.is_paused(self.queue.name) or not self._job_outages.count_lockable(1):
+        if engine.shares.is_paused(self.queue.name) or not self._job_outages.can_start_any:
             return None
         due_times_ms = list[int]()
         if self._limiter is not None:
@@ -415,7 +408,7 @@ class QueueRunner(Runner):
             return False
         if len(self._jobs.running) >= self._executor.concurrency:
             return True
-        if not self._job_outages.is_resting():
+        if self._job_outages.is_probing:
             return False
         due_ms = await self.find_next_due_ms()
         if self._limiter is not None and (self._limiter.has_requests or self._fetcher.is_reading):
@@ -436,14 +429,7 @@ class QueueRunner(Runner):
         is_storing_dead_letters = len(self._dead_jobs) > 0
         if is_storing_dead_letters or self._finished_jobs.is_deleting:
             return False
-        return self._locks.is_idle or self._has_only_held_jobs()
-
-    def _has_only_held_jobs(self) -> bool:
-        """Return whether jobs wait for an outage, no others are locked, and all acknowledgements are stored."""
-        partitions = self._locks.partitions
-        locked_count = sum(len(partition.jobs) for partition in partitions)
-        is_acknowledging = any(partition.list_due_steps() for partition in partitions)
-        return 0 < locked_count == len(self._job_outages.held) and not is_acknowledging
+        return self._locks.is_idle
 
     # --- stopping ------------------------------------------------------------------------------------------------
 
@@ -459,7 +445,7 @@ class QueueRunner(Runner):
         await cancel_and_wait(self._fetch_task)
         await self._finish_jobs()
         await self._supervisor.stop()
-        await self.outages.close()
+        await self._job_outages.watch.close()
         await self._dead_jobs.close()
         await self._fetcher.reader.close()
         self._chain.close()

@@ -186,11 +186,6 @@ class Limiter:
             return Permit(lambda: None, self._clock)
         return await self._ask(job, name, self._requests)
 
-    async def wait_for_permit(self, job: LockedJob) -> Permit | None:
-        """Wait for a permit for a job that stays locked meanwhile. Return None if it needs none."""
-        name = self._find_limit_name(job)
-        return None if name is None else await self._take_again(job, name)
-
     def note_dropped(self, job: LockedJob) -> None:
         """Note that a job ends without a permit. It may have been woken, so the next one of its key takes its turn."""
         if self._keys is not None:
@@ -200,14 +195,8 @@ class Limiter:
     def has_room_for(self, job: LockedJob) -> bool:
         """Return whether the limits would let a job start, as far as this process knows."""
         name = self._find_limit_name(job)
-        return name is None or self._has_room(job, name)
-
-    def count_refused_renewals(self) -> int:
-        """Return how many locked jobs wait for a permit while their limits have no room."""
-        open_requests = (request for request in self._renewals if not request.permit.done())
-        return sum(not self._has_room(request.job, request.name) for request in open_requests)
-
-    def _has_room(self, job: LockedJob, name: str) -> bool:
+        if name is None:
+            return True
         if self._keys is not None and not self._keys.has_room_for(job):
             return False
         return self.has_queue_room and self._rooms[name].jobs > 0

@@ -17,14 +17,12 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from redbroker import Job, RedBroker, Retry, TryAgain, outbox_tables
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.queues import load_snapshot
-from redbroker.app.jobs.job_outages import HELD_MAX, HOLD_S
-from redbroker.engine.interface import require_redis
-from redbroker.engine.shares.shares import Acknowledgement
 from tests.support.apps import instance_of
 from tests.support.engines import records_in
 from tests.support.postgres import Postgres
 from tests.support.servers import Server, free_port
 from tests.support.waiting import until
+from tests.support.worker_process import WorkerProcess
 
 pytestmark = pytest.mark.slow
 
@@ -32,6 +30,7 @@ pytestmark = pytest.mark.slow
 RETRY = Retry(attempts=3, outage_on=(ConnectionError,))
 RESUME_S = 5.0
 KINDS = pytest.mark.parametrize("kind", ["worker", "functions"])
+KEYS = pytest.mark.parametrize("key", ["gone", "gone-{}", None])
 
 
 class Call(NamedTuple):
@@ -97,6 +96,11 @@ class Service:
         for number in numbers:
             await self.charge.send(number)
 
+    async def send_at_once(self, numbers: Any, key: str | None) -> None:
+        """Send jobs whose `key` can contain their number, as `{}`."""
+        sends = [self.charge.options(key=key and key.format(number)).send(number) for number in numbers]
+        await asyncio.gather(*sends)
+
     @property
     def health(self) -> dict[str, Any]:
         health: dict[str, Any] = self.app.health()["queues"][0]
@@ -131,18 +135,19 @@ async def test_jobs_wait_for_an_outage_with_few_calls_and_use_no_attempt(
     bank = Bank()
     service = Service(valkey.url, bank, kind, lock="5s", retry=Retry(attempts=1, outage_on=(ConnectionError,)))
     async with service.app:
-        await service.send(range(150))
+        await service.send(range(250))
         await asyncio.sleep(10)
         first_count = len(bank.calls)
-        assert first_count <= 16 + HELD_MAX + 2 * 8
+        assert first_count <= 100 + 16 + 4 * 8
         await asyncio.sleep(60)
-        assert len(bank.calls) - first_count <= 2 * 16, "a probe and a scout every four seconds"
+        assert len(bank.calls) - first_count <= 4 * 16, "about one call a second"
         assert service.health["outage"]["seconds"] == pytest.approx(70, abs=3)
+        await until(lambda: service.health["waiting"] == 250 and service.health["oldest_waiting_s"] > 60)
         [outage] = (await service.describe())["outages"]
         assert outage["function"].endswith("charge")
         assert outage["reason"].startswith("ConnectionError: no route to https://***@bank")
 
-        await end_outage(bank, 150)
+        await end_outage(bank, 250)
         await asyncio.sleep(1)
         assert (await service.describe())["outages"] == []
         health = service.health
@@ -162,9 +167,58 @@ async def test_other_functions_go_on_and_do_not_end_the_outage(valkey: Server, c
             await service.other.send(number)
             await until(lambda number=number: number in bank.others, 1)  # type: ignore[misc]
             await asyncio.sleep(1)
-        assert len(bank.calls) < 60
+        assert len(bank.calls) < 100 + 2 * 12
         assert service.health["outages"] == 1
         await end_outage(bank, 100)
+
+
+@pytest.mark.virtual_time
+@KEYS
+@pytest.mark.parametrize("limit", [{}, {"max_running": 4}], ids=str)
+@pytest.mark.parametrize("bad_count", [100, pytest.param(300, marks=pytest.mark.long)])
+async def test_good_jobs_pass_those_that_wait(
+    valkey: Server, key: str | None, limit: dict[str, Any], bad_count: int
+) -> None:
+    bank = Bank(is_up=True)
+    service = Service(valkey.url, bank, of_function=limit)
+    async with service.app:
+        await service.send_at_once(range(-bad_count, 0), key)
+        await asyncio.sleep(10)
+        await service.send_at_once(range(50), "customer-{}")
+        await until(lambda: len(bank.charged) == 50, 5 if bad_count == 100 else 8)
+    assert bank.attempts == {1}
+
+
+@pytest.mark.long
+@KEYS
+async def test_good_jobs_pass_very_many_in_two_processes(valkey: Server, key: str | None) -> None:
+    bank = Bank(is_up=True)
+    with WorkerProcess(valkey.url) as worker:
+        local = Service(valkey.url, bank, partitions=1)
+        remote = Service(f"kafka://127.0.0.1:{worker.wait_ready()}", bank, partitions=1)
+        async with local.app, remote.app:
+            for first in range(-110_000, 0, 1_000):
+                await local.send_at_once(range(first, first + 1_000), key)
+            assert len(bank.calls) < 1_000
+            await local.send_at_once(range(50), "customer-{}")
+            await until(lambda: len(bank.charged) == 50, 45)
+    assert bank.attempts == {1}
+
+
+@pytest.mark.parametrize("bad_count", [1, 5])
+async def test_bad_jobs_among_good_ones_of_the_same_key_become_dead_letters(bad_count: int) -> None:
+    bank = Bank(is_up=True)
+    service = Service("redis://127.0.0.1:1", bank)
+    async with service.app.test() as t:
+        await service.send_at_once(range(-bad_count, 0), "shop")
+        await t.advance(10)
+        for count in range(10, 50, 10):
+            await service.send_at_once(range(count - 10, count), "shop")
+            await t.advance(5)
+            assert len(bank.charged) == count
+        await t.advance(10)
+        assert len(await t.records("work.dlq")) == bad_count
+    assert bank.attempts == {1}
 
 
 @pytest.mark.virtual_time
@@ -182,25 +236,8 @@ async def test_few_reads_reach_a_job_behind_the_backlog_of_an_outage(valkey: Ser
 
 
 @pytest.mark.virtual_time
-async def test_held_jobs_whose_locks_are_lost_end_their_outage(valkey: Server) -> None:
-    service = Service(valkey.url, Bank(), "worker", lock="5s")
-    async with service.app:
-        await service.send(range(3))
-        await asyncio.sleep(10)
-        await instance_of(service.app).jobs[0].pause(True)
-        engine = require_redis(service.app.connection.engine)
-        for partition in instance_of(service.app).jobs[0]._locks.partitions:
-            share = engine.shares.of(*partition.share.topic_partition, "work")
-            accepts = [Acknowledgement("accept", offset, offset) for offset in sorted(partition.jobs)]
-            await share.acknowledge(partition.member_id, partition._limits, accepts)
-        await until(lambda: service.health["outage"] is None, 5)
-        assert service.health["reruns"]["lost_lock"] == 3
-        assert service.health["waiting"] == 0
-
-
-@pytest.mark.virtual_time
 @KINDS
-@pytest.mark.parametrize(("concurrency", "faulty_count"), [(1, 1), (1, HELD_MAX + 2), (16, 1), (16, 20)])
+@pytest.mark.parametrize(("concurrency", "faulty_count"), [(1, 1), (1, 12), (16, 1), (16, 20)])
 async def test_jobs_that_fail_while_others_succeed_use_their_attempts(
     valkey: Server, kind: str, concurrency: int, faulty_count: int
 ) -> None:
@@ -257,6 +294,7 @@ async def test_limits_hold_and_a_faulty_job_does_not_get_all_permits(
         await asyncio.sleep(200 if "rate" in limit else 20)
         bank.is_up = True
         await until(lambda: len(bank.charged) == 15, 400)
+        await asyncio.sleep(20)
         await service.send(range(15, 30))  # the outage explains its earlier failures, so these must show its fault
         await until(lambda: len(bank.charged) == 30 and service.health["dead"] == 1, 400)
     assert bank.charged == list(range(30))
@@ -291,7 +329,7 @@ async def test_a_process_that_alone_has_an_outage_leaves_the_jobs_to_another(val
         await asyncio.sleep(10)
         async with Service(valkey.url, bank, kind).app:
             # Every two seconds, either process may get the jobs that were put back.
-            await until(lambda: len(bank.charged) >= 100 - HELD_MAX, HOLD_S - 10)
+            await until(lambda: len(bank.charged) == 100, 50)
     assert bank.attempts == {1}
 
 
@@ -303,20 +341,20 @@ async def test_a_lone_job_is_offered_to_others_and_its_outage_stays_the_same(
     service = Service(valkey.url, bank, "worker")
     async with service.app:
         await service.send([0])
-        await asyncio.sleep(HOLD_S + 20)
+        await asyncio.sleep(80)
         [outage] = (await service.describe())["outages"]
-        assert outage["duration_s"] == pytest.approx(HOLD_S + 20, abs=1)
+        assert outage["duration_s"] == pytest.approx(80, abs=1)
         assert len(list_warnings(caplog)) == 2, "its beginning, and one reminder"
         await instance_of(service.app).jobs[0].pause(True)  # the other process is faster
         other_bank = Bank(is_up=True)
         async with Service(valkey.url, other_bank, "worker").app:
-            await until(lambda: other_bank.charged, HOLD_S)
-            await until(lambda: service.health["outage"] is None, 10)
+            await until(lambda: other_bank.charged, 60)
+            await until(lambda: service.health["outage"] is None, 20)
     assert bank.attempts == other_bank.attempts == {1}
 
 
 @pytest.mark.virtual_time
-async def test_held_jobs_keep_their_status_their_unique_key_and_their_result(valkey: Server) -> None:
+async def test_waiting_jobs_keep_their_status_their_unique_key_and_their_result(valkey: Server) -> None:
     bank = Bank()
     service = Service(valkey.url, bank, of_function={"result": True})
     async with service.app:
@@ -325,8 +363,8 @@ async def test_held_jobs_keep_their_status_their_unique_key_and_their_result(val
         assert {(await job.status()).state for job in jobs} == {"waiting"}
         called = bank.calls[-1].number
         assert await jobs[called].cancel()
-        untried = max(set(range(30)) - {call.number for call in bank.calls})
-        assert (await service.charge.options(unique=f"key-{untried}").send(untried)).id == jobs[untried].id
+        other = (called + 1) % 30
+        assert (await service.charge.options(unique=f"key-{other}").send(other)).id == jobs[other].id
         bank.is_up = True
         others = [number for number in range(30) if number != called]
         assert [await jobs[number].result(30) for number in others] == others
@@ -412,7 +450,7 @@ async def test_a_schedule_goes_on_during_an_outage() -> None:
         is_up = True
         await t.advance(10)
         caught_up_count = attempts[1]
-        assert caught_up_count > HELD_MAX
+        assert caught_up_count > 10
         await t.advance(10)
     assert attempts == {1: caught_up_count + 5}
 
@@ -502,7 +540,7 @@ async def test_jobs_wait_for_the_database_of_an_inbox_without_an_option(
         for number in range(20, 200):
             await book.send(number)
         await until(lambda: get_health()["outage"] and get_health()["outage"]["seconds"] > 1)
-        assert len(journal.read_text().split()) - 20 <= 4 + HELD_MAX
+        assert len(journal.read_text().split()) - 20 <= 14
         await asyncio.to_thread(own_postgres.start)
         await until(lambda: get_health()["handled"] + get_health()["dead"] == 200)
         assert get_health()["outage"] is None

@@ -1,0 +1,1 @@
+"""Lets jobs wait for an outage, without holding up others."""
