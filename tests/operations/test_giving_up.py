@@ -171,6 +171,9 @@ def test_keys_need_read_on_the_topic_and_giving_up_also_on_the_group(teams: Team
         [row] = bob.json(f"group describe {name}")["waiting_keys"]
         assert bool(row["key"]) == bool(row["error"]) == (readable == "topic")
         assert f"Read {visible.title()}" in bob.error(f"group give-up {name} {name}:0:0 --yes")
+        with pytest.MonkeyPatch.context() as patch:  # the worker also refuses a client that does not ask first
+            patch.setattr("redbroker.cli.give_up.plan_give_up", lambda cluster, *names: cluster.give_up_record(*names))
+            assert f"Read {visible.title()}" in bob.error(f"group give-up {name} {name}:0:0 --yes")
 
 
 def test_the_console_shows_and_gives_up_with_the_same_permissions(teams: Teams) -> None:
