@@ -23,6 +23,7 @@ MARGIN = 6
 LEAD_MIN = -100
 LEAD_MAX = 20
 """The lead stays within these limits, so that it soon follows a change."""
+GOOD_KEYS_MAX = 10_000
 
 
 class Call(NamedTuple):
@@ -51,6 +52,8 @@ class FaultRule:
         self.suspects: dict[Hashable, Suspect] = {}
         self._accused: set[Hashable] = set()
         self._unanswered: OrderedDict[Hashable, int] = OrderedDict()  # `since` of those that were not due since
+        self._busy: set[Hashable] = set()  # the suspects behind which more work waits
+        self._good_keys: set[Hashable] = set()
         self._tick = 0  # orders the events
         self._lead = 0
         self._last_successes: deque[int] = deque(maxlen=MARGIN + KEY_WEIGHT)  # when they began
@@ -74,7 +77,10 @@ class FaultRule:
         else:
             self._lead = min(self._lead + 1, LEAD_MAX)
             self._last_successes.append(call.began)
-            if self._lead >= MARGIN:
+            if len(self._good_keys) < GOOD_KEYS_MAX:
+                self._good_keys.add(key)
+            # Work behind a suspect cannot fail, so one key that needs no server would soon outnumber all others.
+            if self._lead >= MARGIN and len(self._good_keys) >= len(self._busy):
                 self.proven_since = max(self.proven_since, min(self._last_successes))
         self.forget(key)
         return self._take_answered()
@@ -95,6 +101,11 @@ class FaultRule:
         if not suspect.is_at_fault:
             self._unanswered.setdefault(key, suspect.since)
         return suspect.is_at_fault
+
+    def note_busy(self, key: Hashable) -> None:
+        """Note that more work of a key waits than that which has failed."""
+        if key in self.suspects and key not in self._accused:
+            self._busy.add(key)
 
     def is_answered(self, key: Hashable) -> bool:
         """Return whether `succeed` has returned this suspect since its last failure."""
@@ -117,12 +128,15 @@ class FaultRule:
         self.suspects.pop(key, None)
         self._unanswered.pop(key, None)
         self._accused.discard(key)
+        self._busy.discard(key)
         if not self.suspects:
+            self._good_keys.clear()
             self._lead = 0
             self._has_new_suspect = False
 
     def _add_suspect(self, key: Hashable, *, is_accused: bool) -> Suspect:
         suspect = self.suspects[key] = Suspect(since=self._tick)
+        self._good_keys.discard(key)
         if is_accused:
             self._accused.add(key)
         else:

@@ -160,6 +160,11 @@ class OutageWatch:
             return True
         return await self._probes.examine(error, uses_database=uses_database) is not Finding.UNRELATED
 
+    def note_busy(self, key: Hashable) -> None:
+        """Note that more work of a key waits than that which has failed."""
+        if key in self.failed_keys:
+            self._rules[self.failed_keys[key]].note_busy(key)
+
     def is_answered(self, key: Hashable) -> bool:
         """Return whether `on_due` has named a suspect since its last failure."""
         return self._rules[self.failed_keys[key]].is_answered(key)

@@ -88,6 +88,7 @@ class DoneNotes:
         note = owned.inherited
         assert note is not None
         if record.offset >= note.end:
+            owned.tried_count = -1  # the note can be shorter now
             self.catching_up.discard(partition)
         if not note.contains(record.offset, record.key):
             return False

@@ -94,6 +94,7 @@ class Executor:
         self._cancelled: set[asyncio.Task[None]] = set()
         self._changed = asyncio.Event()
         self._context: contextvars.Context | None = None  # of the task that submits
+        self.partitions = self._works.keys()
         self.full_partitions: set[TopicPartition] = set()
         self.failure: BaseException | None = None
         self.on_wait: Callable[[], object] = lambda: None
@@ -101,9 +102,6 @@ class Executor:
         watch.on_due = self._wake
 
     # --- state ---------------------------------------------------------------------------------------------------
-
-    def __contains__(self, partition: TopicPartition) -> bool:
-        return partition in self._works
 
     @property
     def in_flight(self) -> int:
@@ -215,7 +213,7 @@ class Executor:
             item.arrived_s = self._clock.now_s()
         backlog.add(item, end_offset)
         if backlog.has_held:
-            work.waiting.note_arrival(item)
+            work.note_arrival(item)
             self._update(work)
         elif len(backlog.ready) == batch_size:
             self._update(work)
@@ -316,8 +314,8 @@ class Executor:
             self._on_full_change(work.partition)
 
     def _schedule(self, work: PartitionWork) -> None:
-        """Let a partition wait for its turn, if it can start a call."""
-        if not work.is_scheduled and work.choose() is not None:
+        """Let a partition wait for its turn, if it may be able to start a call."""
+        if not work.is_scheduled and work.may_start():
             work.is_scheduled = True
             self._scheduled.append(work)
 

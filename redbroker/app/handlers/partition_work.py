@@ -105,6 +105,10 @@ class PartitionWork:
             has_enough = self.free_count >= self._limits.in_flight_max
         return has_enough and not self.waiting.is_throttled  # else only newer records may succeed
 
+    def may_start(self) -> bool:
+        """Return False if `choose` is sure to return None. This is quicker."""
+        return self._call_count < self._calls_max and bool(self.backlog.ready or self.backlog.has_held)
+
     def choose(self) -> Item | None:
         """Return the first record of the call that may start now, or None."""
         item = self._find_next()
@@ -121,6 +125,11 @@ class PartitionWork:
             batch_due_ms = self._compute_batch_due_ms(item)
             return batch_due_ms if due_ms is None else min(due_ms, batch_due_ms)
         return due_ms
+
+    def note_arrival(self, item: Item) -> None:
+        """Note that a record was added to a backlog that `has_held`."""
+        self.waiting.note_arrival(item)
+        self._watch.note_busy((self.partition, item.key))
 
     def begin_call(self, first: Item) -> list[Item]:
         """Take the records of the call that begins with the result of `choose`."""
@@ -213,12 +222,14 @@ class PartitionWork:
                 item.record = failure.record
                 self.waiting.note_failure(item, self._build_wait(failure), duration_ms)
                 if failure.verdict is Verdict.SUSPECT:
-                    self._wake_if_answered(item)
+                    self._note_suspect(item)
         self.waiting.note_end(items)
         return done_items
 
-    def _wake_if_answered(self, item: Item) -> None:
-        """Make up for an `OutageWatch.on_due` that came between the verdict on a record and the end of its call."""
+    def _note_suspect(self, item: Item) -> None:
+        if self.backlog.count_records(item.key) > 1:
+            self._watch.note_busy((self.partition, item.key))
+        # `OutageWatch.on_due` may have come between the verdict on the record and the end of its call.
         if self._watch.is_answered((self.partition, item.key)):
             self.waiting.wake(item.key, is_cleared=False)
 

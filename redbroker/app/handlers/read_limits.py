@@ -62,7 +62,8 @@ class ReadLimits:
     def _find_reason(self, partition: TopicPartition, count: int, total_count: int) -> str | None:
         if total_count >= WAITING_RECORDS_MAX and count >= AHEAD_RECORDS_MAX:
             return f"{WAITING_RECORDS_MAX:,} records wait in this process"
-        if self._notes.is_full(partition):
+        # What an inherited note says of its keys goes away only when all its records are read.
+        if self._notes.is_full(partition) and partition not in self._notes.catching_up:
             return "so many keys wait that a commit cannot note what is done"
         if self._buffer is not None and not self._notes.is_writing(partition):
             record_count, nbytes = self._buffer.measure(partition)

@@ -573,13 +573,14 @@ class SubscriptionRunner(Runner, RebalanceListener):
             record = await self._skipped_events.screen(record)
             if partition in self._discarded_partitions:
                 return
-        if partition not in self.executor:
+        if partition not in self.executor.partitions:
             self._done_notes.begin(partition, record.offset, self.executor.add_partition(partition))
         if partition in self._done_notes.catching_up:
             is_done = await self._done_notes.pass_over(partition, record, end_offset)
             if is_done or partition in self._discarded_partitions:
                 return
-        self.executor.submit(partition, self.processor.outages.choose_key(record), record, end_offset)
+        key = record.key or self.processor.outages.choose_key(record)  # saves a call for most records
+        self.executor.submit(partition, key, record, end_offset)
 
     def _compute_due_ms(self, partition: TopicPartition, record: ConsumerRecord, history: History) -> int:
         """Return when a retry is due: usually at the time in its header.

@@ -8,22 +8,26 @@ A failed record waits in front of its key, for one of three things:
 
 Keys that have failed get at most half of the partition's time while other records are ready.
 
-After `FAILURES_IN_A_ROW_MAX`, only the rounds start records. They then also try the oldest and the newest ready record.
-If the newest succeeds, the partition goes on from that end. So good records are found behind any number of bad ones.
+After `FAILURES_IN_A_ROW_MAX`, only the rounds start records. They then also try a few ready records: the oldest, the
+newest, and some between. The partition goes on from one that succeeds, so good records are found among many bad ones.
 """
 
 from __future__ import annotations
 
 import heapq
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass
 
 from redbroker.app.calls.outage_watch import FAILURES_IN_A_ROW_MAX, QUIET_S, Verdict, compute_delay_s
-from redbroker.app.handlers.backlog import Backlog, Item, Key
+from redbroker.app.handlers.backlog import Backlog, Item, Key, by_offset
 
 ROUNDS_IN_ORDER = 2
 """For so many rounds after its first failure, a partition keeps the order of all keys: most hiccups are shorter."""
+SAMPLES_PER_ROUND = 2
+SAMPLE_STEP = 0.618034
+"""With the golden ratio, each sample lies in one of the largest gaps between the earlier ones."""
 
 
 @dataclass(slots=True)
@@ -68,8 +72,8 @@ class WaitingKeys:
         self._rounds_in_order = 0  # that are left
         self._expects_hiccups = True  # unless the last record that has waited was at fault
         self._has_rechecked = False  # in this round
-        self._newest_probe: Item | None = None
-        self._takes_newest = False
+        self._sample_position = 0.0  # from 0 for the oldest ready record to 1 for the newest
+        self._good_offset: int | None = None  # of a probe that has succeeded. Its neighbours run first
         self._yields_until_ms = 0
 
     @property
@@ -96,7 +100,7 @@ class WaitingKeys:
         is_open = len(self.away_keys) < self._parallel and not (self._rounds_in_order or self.is_throttled)
         due_keys = self._due if is_open and not self._probes else self._probes
         if is_open and ready and (not due_keys or now_ms < self._yields_until_ms):
-            return ready[-1] if self._takes_newest else ready[0]
+            return self._choose_ready()
         return self._backlog.lines[next(iter(due_keys))][0] if due_keys else None
 
     # --- events --------------------------------------------------------------------------------------------------
@@ -118,6 +122,8 @@ class WaitingKeys:
     def note_done(self, item: Item, *, is_at_fault: bool) -> None:
         """Note that a record has succeeded, or has left for a retry or dead-letter topic."""
         key = item.key
+        if self._suspects and key in self._running_probes and key not in self._backlog.held_keys:
+            self._good_offset = item.offset
         self._clear(key)
         if self.waits.pop(key, None) is not None:
             self._round_count = 0
@@ -127,8 +133,6 @@ class WaitingKeys:
             self._due[key] = None
         else:
             self._backlog.let_go(key)
-        if item is self._newest_probe:
-            self._takes_newest = True
         if self._streak.count and not self._has_rechecked:
             self._has_rechecked = True
             self._cancel_untried_probes()
@@ -206,6 +210,13 @@ class WaitingKeys:
 
     # --- inside --------------------------------------------------------------------------------------------------
 
+    def _choose_ready(self) -> Item:
+        ready = self._backlog.ready
+        if self._good_offset is None:
+            return ready[0]
+        index = bisect_left(ready, self._good_offset, key=by_offset)
+        return ready[min(index, len(ready) - 1)]
+
     def _add_suspect(self, item: Item, duration_ms: int) -> None:
         key = item.key
         if self._expects_hiccups and not (self._backlog.held_keys or self._backlog.is_parallel):
@@ -219,7 +230,7 @@ class WaitingKeys:
             self._streak.count += 1
             self._shared_streak.count += 1
         if key not in self._suspects:
-            self._takes_newest = False
+            self._good_offset = None
         self.away_keys.discard(key)
         self._suspects[key] = None
         self._rotation[key] = None
@@ -232,7 +243,7 @@ class WaitingKeys:
             keys.pop(key, None)
         if not self._suspects:
             self._rounds_in_order = 0
-            self._takes_newest = False
+            self._good_offset = None
 
     def _begin_round(self, accused_keys: Iterable[Key]) -> None:
         self._has_rechecked = False
@@ -242,7 +253,9 @@ class WaitingKeys:
         if self.is_throttled and ready:
             self.probe(ready[0].key)
             self.probe(ready[-1].key)
-            self._newest_probe = ready[-1]
+            for _ in range(SAMPLES_PER_ROUND):
+                self._sample_position = (self._sample_position + SAMPLE_STEP) % 1
+                self.probe(ready[int(self._sample_position * len(ready))].key)
         for key in accused_keys:
             self.wake(key, is_cleared=False)
 

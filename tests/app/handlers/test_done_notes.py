@@ -85,20 +85,20 @@ async def test_a_partition_waits_before_its_note_overflows(
 ) -> None:
     await connection.engine.topics.configs.change_broker({"offset.metadata.max.bytes": str(length_max)})
     dice = random.Random(1)
-    keys = [str(dice.randrange(1_000)) for _ in range(20_000)]
-    history = History(valkey.url, {str(number) for number in range(500)})
+    keys = ["hopeless", *(str(dice.randrange(720)) for _ in range(20_000))]
+    history = History(valkey.url, {"hopeless", *map(str, range(360))})
     async with history.app.sending():
         await history.send(keys)
     async with history.app:
         await until(lambda: "a commit cannot note what is done" in caplog.text)
         await asyncio.sleep(2)
     assert 2_000 < len(history.done) < 9_000
-    fixed = History(valkey.url)
+    fixed = History(valkey.url, {"hopeless"})
     async with fixed.app:
-        await until(lambda: len({*history.done, *fixed.done}) == len(keys))
+        await until(lambda: len({*history.done, *fixed.done}) == len(keys) - 1)
     assert "commit has failed" not in caplog.text
     if length_max == 4_096:  # a lower limit shows only when a note has exceeded it
-        assert len(history.done + fixed.done) == len(keys)
+        assert len(history.done + fixed.done) == len(keys) - 1
 
 
 async def test_records_that_a_failover_has_put_in_the_place_of_done_ones_are_handled(connection: Connection) -> None:

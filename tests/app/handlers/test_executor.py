@@ -28,7 +28,7 @@ def create_executor(handle, *, parallel, in_flight_max, concurrency=16, **option
 
 
 def submit(executor: Executor, partition: TopicPartition, offset: int, key: object, number: int) -> None:
-    if partition not in executor:
+    if partition not in executor.partitions:
         executor.add_partition(partition)
     record = ConsumerRecord(*partition, offset=offset, timestamp_ms=0, key=None, value=number)
     executor.submit(partition, key, record, offset + 1)

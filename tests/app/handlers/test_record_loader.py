@@ -29,7 +29,7 @@ async def test_good_records_run_behind_many_that_wait_for_a_server(
     async with history.app:
         await history.send(keys)
         await asyncio.sleep(60)
-        assert history.failure_count < 200
+        assert history.failure_count <= 100 + 20 * 6, "a minute has 20 rounds"
         await history.send(["good"] * 5, first=count)
         await until(lambda: len(history.done) == 5, timeout_s=5)
         history.broken = ()

@@ -412,3 +412,35 @@ async def test_app_test_settles_during_an_outage_and_continues_when_its_clock_mo
         await t.advance("30s")
         assert shop.dead == [3]
         assert set(shop.charged) == set(range(60)) - {3}
+
+
+@each_kind
+async def test_one_key_that_needs_no_bank_does_not_hide_its_outage(valkey: Server, options: dict[str, Any]) -> None:
+    shop = Shop(valkey.url, free=range(0, 600, 10), attempts=1, **options)
+    shop.is_away = True
+    async with shop.app:
+        await shop.send(range(600), key_count=10)
+        await asyncio.sleep(30)
+        assert (len(set(shop.charged)), shop.health["dead"]) == (60, 0)
+
+
+async def test_good_records_are_found_between_two_bursts(valkey: Server) -> None:
+    shop = Shop(valkey.url, poison={*range(150), *range(200, 350)})
+    async with shop.app:
+        await shop.send(range(350), key_count=350)
+        await until(lambda: len(shop.charged) == 50, timeout_s=10)
+
+
+@pytest.mark.parametrize("options", [{}, {"keep_order": True}])
+async def test_a_key_keeps_its_order_after_probes_have_run_out_of_turn(valkey: Server, options: dict[str, Any]) -> None:
+    shop = Shop(valkey.url, **options)
+    shop.is_away = True
+    async with shop.app:
+        await shop.send(range(150), key_count=150)
+        await asyncio.sleep(20)
+        shop.is_away = False
+        for first in range(150, 1_650, 3):
+            await shop.send(range(first, first + 3), key_count=1)
+            await asyncio.sleep(0.02)
+        await until(lambda: len(shop.charged) == 1_650)
+    assert [number for number in shop.charged if number >= 150] == list(range(150, 1_650))
