@@ -125,7 +125,7 @@ class JobExecutor:
         paces = self._outages.paces
         while waiting and len(running) < self.concurrency:
             job = waiting.popleft()
-            if job.is_locked and (not paces or self._admit(job)):
+            if job.is_locked and (not paces or self.admit(job)):
                 running.add(job)
                 job.since_s = now_s
                 job.task = create_task(self._run_job(job), context=self._context.copy())
@@ -150,7 +150,7 @@ class JobExecutor:
             if not slots.may_borrow(job):
                 job.finish("return")
                 self.search_pace.note_returned(job.record)
-            elif self._admit(job):
+            elif self.admit(job):
                 self._start_in_lent_slot(job)
 
     def _start_in_lent_slot(self, job: LockedJob) -> None:
@@ -161,7 +161,7 @@ class JobExecutor:
         job.since_s = self._loop.time()
         job.task = self._loop.create_task(self._run_job(job), context=context)
 
-    def _admit(self, job: LockedJob) -> bool:
+    def admit(self, job: LockedJob) -> bool:
         """Return whether a job may have a slot. If it must wait for an outage, put it back."""
         function = self._processor.find_function(job.record)
         if function is None or function not in self._outages.paces or self._processor.has_expired(job):

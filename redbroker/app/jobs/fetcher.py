@@ -285,6 +285,7 @@ class JobFetcher:
             read_began_s = self._clock.now_s()
             deliveries = await self.reader.read(partitions, max_records=max_jobs - locked_count, max_bytes=READ_BYTES)
             self._note_read_errors(partitions, deliveries)
+            earlier_count = self._outages.resting.added_count
             for (topic, partition), delivery in zip(partitions, deliveries, strict=True):
                 if isinstance(delivery, KafkaError):
                     errors.append(delivery)
@@ -294,7 +295,6 @@ class JobFetcher:
             if locked_count:  # start them now, because a quota can delay the next read
                 self._locks.has_locks.set()
                 self._reporter.has_activity.set()
-                earlier_count = self._outages.resting.added_count
                 self._executor.start_waiting_jobs()
                 self._parked_count += self._outages.resting.added_count - earlier_count
             if locked_count >= max_jobs:
@@ -398,6 +398,8 @@ class JobFetcher:
                 waiting.appendleft(job)
         if self._limiter is not None:
             self._locks.has_locks.set()
+            if self._outages.paces:  # jobs that wait for an outage must not stand in line before newer ones
+                jobs = [job for job in jobs if self._executor.admit(job)]
             try:
                 self._parked_count += await self._limiter.line_up(jobs)
             finally:  # at a stop, the waiting jobs are returned

@@ -114,6 +114,7 @@ class Limiter:
             self._keys = KeyLimits(parked, clock, limits=limits, templates=key_templates, find_function=find_function)
         self._rooms = dict.fromkeys(limits, Room())
         self._held_counts = Counter[str]()  # the permits of this process, by limit
+        self._dropped_counts = Counter[str | None]()  # by limit, since its parked jobs were last woken
         self._requests = list[Request]()
         self._renewals = list[Request]()  # of jobs whose permit is spent. They stay here until they get a new one
         self._call_count = 0
@@ -188,6 +189,9 @@ class Limiter:
 
     def note_dropped(self, job: LockedJob) -> None:
         """Note that a job ends without a permit. It may have been woken, so the next one of its key takes its turn."""
+        name = self._find_limit_name(job)
+        if name in self._parked.functions:
+            self._dropped_counts[name] += 1
         if self._keys is not None:
             self._keys.check_soon(self._keys.list_names(job))
             self._wakeup.wake()
@@ -410,6 +414,7 @@ class Limiter:
             room = min(self._rooms[name].jobs, self._rooms[WHOLE_QUEUE].jobs, self._concurrency)
             if room > unstarted_counts[name]:
                 counts[name] = room - unstarted_counts[name]
+                counts[name] += min(WOKEN_AT_ONCE, 2 * self._dropped_counts.pop(name, 0))  # they have used no room
                 if self._keys is not None:
                     # Jobs that go on to wait for their key use no room. More may follow, with other keys behind them.
                     counts[name] += min(WOKEN_AT_ONCE, 2 * self._keys.parked_counts.pop(name, 0))

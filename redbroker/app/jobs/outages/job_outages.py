@@ -105,6 +105,8 @@ class JobOutages:
         pace = self.paces[function]
         now_s = self._clock.now_s()
         if verdict is Verdict.SUSPECT:
+            if key != name and key in pace.waits and not pace.has_failed(name):
+                self.watch.note_busy(key)
             return pace.note_failure(name, key, now_s)
         if verdict is Verdict.AWAY:
             if not self._away:
@@ -127,7 +129,9 @@ class JobOutages:
         if success is not None:
             self._probe_count = 0
             # Only a job that has failed itself shows that there was an outage. A key can have good and bad jobs.
-            key = pace.find_key(name) if pace.has_failed(name) else name
+            key = pace.find_key(name)
+            if key != name and not pace.has_failed(name):
+                self.watch.forget(key)
             self.watch.note_success(function, key, success)
         pace.note_answer(name)
 

@@ -6,8 +6,8 @@ A job that may not start rests in the queue, and is offered again. It rests in o
     SAME_KEY  other jobs of its key have failed
     UNTRIED   `FAILURES_IN_A_ROW_MAX` other jobs have failed in a row. Any success ends that
 
-Each round tries the next job of each line, one failed job in rotation, and the newest untried job: good jobs behind
-very many bad ones are at that end.
+Each round tries the next job of each line, one failed job in rotation, and two more untried jobs: the newest, and one
+that is drawn. So it finds good jobs behind very many bad ones, and between them.
 """
 
 from __future__ import annotations
@@ -71,6 +71,7 @@ class OutagePace:
         self._turns = set[Line]()  # the lines whose next job may start
         self._chosen = dict[JobName, None]()  # these may start, until they have run
         self._newest = list[JobName]()  # of the untried jobs that rest, sorted
+        self._drawn: JobName | None = None  # among those that have come since the last turn
         # The failures of a backlog must not hold up the jobs that come after it, so each side has its count.
         self._backlog_end_ms = 0
         self._failures_in_a_row = Counter[bool]()  # by `_is_in_backlog`
@@ -137,6 +138,8 @@ class OutagePace:
     def rest(self, job: JobName, now_s: float, line: Line = Line.FAILED) -> float:
         """Put a job at the end of its line, and return its delay. The newest untried jobs stay within reach instead."""
         rest_s = compute_delay_s(self._round_count) / 2
+        if line is Line.UNTRIED:
+            self._drawn = min(job, self._drawn or job, key=compute_lot)
         if line is Line.UNTRIED and self._add_to_newest(job):
             return round_up(now_s, rest_s / 2) - now_s
         end_s = max(self._line_ends_s[line], now_s) + 1 / OFFERS_PER_S
@@ -201,10 +204,14 @@ class OutagePace:
             self._round_count = 0  # untried jobs begin to wait
 
     def _take_turn(self, line: Line) -> None:
-        """Use up the turn of a line, and choose a second job: the next one of a line may always be a bad one."""
+        """Use up the turn of a line, and choose further jobs: the next one of a line may always be a bad one."""
         self._turns.remove(line)
-        if line is Line.UNTRIED and self._newest:
-            remember(self._chosen, self._newest.pop())
+        if line is Line.UNTRIED:
+            if self._newest:
+                remember(self._chosen, self._newest.pop())
+            if self._drawn is not None:
+                remember(self._chosen, self._drawn)
+            self._drawn = None
         elif line is Line.FAILED:
             key = next(iter(self.waits))
             self.waits.move_to_end(key)
@@ -225,6 +232,11 @@ class OutagePace:
             self._newest.insert(index, job)
             del self._newest[:-FAILURES_IN_A_ROW_MAX]
         return job >= self._newest[0]
+
+
+def compute_lot(job: JobName) -> float:
+    """Return a number below 1. With the golden ratio, the jobs with the lowest ones are spread evenly."""
+    return job.offset * 0.6180339887 % 1
 
 
 def round_up(time_s: float, step_s: float) -> float:

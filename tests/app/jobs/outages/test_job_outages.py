@@ -138,9 +138,9 @@ async def test_jobs_wait_for_an_outage_with_few_calls_and_use_no_attempt(
         await service.send(range(250))
         await asyncio.sleep(10)
         first_count = len(bank.calls)
-        assert first_count <= 100 + 16 + 4 * 8
+        assert first_count <= 100 + 16 + 5 * 8
         await asyncio.sleep(60)
-        assert len(bank.calls) - first_count <= 4 * 16, "about one call a second"
+        assert len(bank.calls) - first_count <= 5 * 16, "about one call a second"
         assert service.health["outage"]["seconds"] == pytest.approx(70, abs=3)
         await until(lambda: service.health["waiting"] == 250 and service.health["oldest_waiting_s"] > 60)
         [outage] = (await service.describe())["outages"]
@@ -203,6 +203,19 @@ async def test_good_jobs_pass_very_many_in_two_processes(valkey: Server, key: st
             await local.send_at_once(range(50), "customer-{}")
             await until(lambda: len(bank.charged) == 50, 45)
     assert bank.attempts == {1}
+
+
+@pytest.mark.virtual_time
+async def test_one_key_that_needs_no_bank_does_not_hide_its_outage(valkey: Server) -> None:
+    bank = Bank()
+    bank.free = list(range(0, 400, 10))
+    service = Service(valkey.url, bank, partitions=1)
+    async with service.app:
+        for number in range(400):
+            await service.send_at_once([number], f"customer-{number % 10}")
+            await asyncio.sleep(0.05)
+        await asyncio.sleep(10)
+        await end_outage(bank, 400)
 
 
 @pytest.mark.parametrize("bad_count", [1, 5])

@@ -51,7 +51,7 @@ def test_a_long_line_costs_few_calls_and_bounded_offers_and_good_jobs_pass_it(ke
     queue.run(10)
     queue.offer_count = 0
     queue.run(10)
-    assert len(queue.calls) < 150
+    assert len(queue.calls) < 160
     assert queue.offer_count < 10 * 2 * OFFERS_PER_S, "an untried job can come twice, once among the newest"
     queue.send(range(20_000, 20_050), is_good=True)
     queue.run(7)
@@ -59,6 +59,14 @@ def test_a_long_line_costs_few_calls_and_bounded_offers_and_good_jobs_pass_it(ke
     queue.send(range(20_050, 21_000), is_good=True)
     queue.run(0)
     assert not queue.good, "the failures of the backlog hold up no later job"
+
+
+def test_good_jobs_between_bad_ones_are_found() -> None:
+    queue = Queue()
+    queue.good.update(range(150, 200))
+    queue.send(range(350))
+    queue.run(20)
+    assert not queue.good
 
 
 def test_many_good_jobs_at_the_end_of_a_backlog_all_run() -> None:
