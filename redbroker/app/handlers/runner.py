@@ -32,6 +32,7 @@ from redbroker.app.handlers.batch_processor import BatchProcessor
 from redbroker.app.handlers.commits import SubscriptionCommits
 from redbroker.app.handlers.deleted_topics import DeletedTopics
 from redbroker.app.handlers.done_notes import DoneNotes
+from redbroker.app.handlers.due_times import DueTimes
 from redbroker.app.handlers.executor import Executor
 from redbroker.app.handlers.finished_retries import FinishedRetries
 from redbroker.app.handlers.group_start import GroupStart
@@ -43,7 +44,7 @@ from redbroker.app.handlers.record_loader import LEFT_IN_LOG, RecordLoader
 from redbroker.app.handlers.record_outages import RecordOutages
 from redbroker.app.handlers.skipped_events import SkippedEvents
 from redbroker.app.handlers.subscription import Subscription
-from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX, History, parse_history
+from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX, parse_history
 from redbroker.app.sending.result_buffer import ResultBuffer
 from redbroker.app.sending.sender import RunningInstance, Sender
 from redbroker.app.values.schema_waits import CURRENT_WAITS, SchemaWaits
@@ -109,8 +110,6 @@ class SubscriptionRunner(Runner, RebalanceListener):
             log.error("Group %r of %s: %s", subscription.group, subscription.topic.name, annotation_problem)
         self.postponed: dict[TopicPartition, asyncio.Task[None]] = {}
         """Partitions of retry topics whose next record is not due, with the task that resumes them."""
-        self._early_polls: dict[TopicPartition, tuple[int, float]] = {}
-        """The end offset and the time of the last poll that had a retry with a timestamp in the future."""
         self._discarded_partitions: set[TopicPartition] = set()
         """Partitions that were postponed or revoked since the last poll. Their polled records are skipped."""
         self._idle_partitions: set[TopicPartition] = set()
@@ -126,12 +125,13 @@ class SubscriptionRunner(Runner, RebalanceListener):
             self.buffer = ResultBuffer(sender, self.consumer, self._transactions, producer.config.buffer_bytes)
         batch_size = subscription.batch or 1
         retry = subscription.options["retry"]
-        # A process of 0.10 knows no notes, and would store their results again. But it cannot have so many attempts.
+        # Version 0.10 knows no notes, and would store their results again. No program for it has so many attempts.
         writes_notes = self.buffer is None or retry.attempts > USUAL_ATTEMPTS_MAX
         self._skipped_events = SkippedEvents(self._connection.engine, self.consumer, subscription)
         self._done_notes = DoneNotes(self.consumer, self._skipped_events, writes=writes_notes)
         self._read_limits = ReadLimits(subscription.group, self._done_notes, self._skipped_events, self.buffer)
         self._loader = RecordLoader(self._connection, subscription.group)
+        self._due_times = DueTimes(self.consumer, retry, self._clock)
         self._repeated_count = 0
         self.commits = SubscriptionCommits(
             self.consumer,
@@ -542,7 +542,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
             return
         if record.topic != self.subscription.topic.name:
             history = parse_history(record)
-            due_ms = self._compute_due_ms(partition, record, history)
+            due_ms = self._due_times.compute_ms(partition, record, history)
             if due_ms > self._clock.now_ms() and not self.processor.is_of_another_group(history):
                 await self._postpone(partition, record.offset, due_ms)
                 return
@@ -581,29 +581,6 @@ class SubscriptionRunner(Runner, RebalanceListener):
                 return
         key = record.key or self.processor.outages.choose_key(record)  # saves a call for most records
         self.executor.submit(partition, key, record, end_offset)
-
-    def _compute_due_ms(self, partition: TopicPartition, record: ConsumerRecord, history: History) -> int:
-        """Return when a retry is due: usually at the time in its header.
-
-        If its timestamp is in the future, the clock of its writer was ahead, and the time in its header is too late.
-        Waiting for that would hold up all later retries of the partition. So its delay is counted from the poll that
-        first returned it. `_early_polls` has the end offset and the time of that poll.
-        """
-        now_ms = self._clock.now_ms()
-        retry = self.subscription.options["retry"]
-        early_end_offset, polled_s = self._early_polls.get(partition, (0, 0.0))
-        if record.offset >= early_end_offset:  # it was not part of the remembered poll
-            if record.timestamp_ms <= now_ms:
-                return history.due_ms
-            early_end_offset = self.consumer.polled_to(partition)
-            polled_s = self._clock.now_s()
-            self._early_polls[partition] = early_end_offset, polled_s
-        attempt = min(history.attempts, retry.attempts)
-        configured_delay_ms = round(retry.pause_s(attempt) * 1000)
-        writer_delay_ms = history.due_ms - record.timestamp_ms
-        # Derive the time of the poll from the monotonic clock, because the wall clock may have been set since.
-        polled_ms = now_ms - round((self._clock.now_s() - polled_s) * 1000)
-        return min(history.due_ms, polled_ms + max(writer_delay_ms, configured_delay_ms))
 
     async def _postpone(self, partition: TopicPartition, offset: int, due_ms: int) -> None:
         """Pause a retry topic's partition until the record at `offset` is due."""
@@ -749,7 +726,7 @@ class SubscriptionRunner(Runner, RebalanceListener):
         self._discarded_partitions.update(partitions)
         self._idle_partitions.difference_update(partitions)
         for partition in partitions:
-            self._early_polls.pop(partition, None)
+            self._due_times.forget(partition)
             if task := self.postponed.pop(partition, None):
                 task.cancel()
         with self._warn_of_interrupted():

@@ -21,12 +21,14 @@ from prometheus_client import REGISTRY, Gauge
 from redbroker import RedBroker, Retry, SettingsError
 from redbroker.app.hosting.metrics import AppMetrics
 from redbroker.app.hosting.probes import routes, server, state
+from redbroker.app.hosting.probes.state import State, Watch
 from redbroker.settings.config import Settings, parse_host_and_port
 from tests.support.apps import host_of, instance_of
 from tests.support.failures import configured
 from tests.support.outbox_service import METADATA
 from tests.support.programs import run_program
 from tests.support.servers import Server, free_port, wait_until
+from tests.support.waiting import until
 from tests.support.warm_python import WARM
 
 
@@ -356,3 +358,24 @@ def test_a_loopback_port_accepts_the_name_on_which_it_listens(monkeypatch: pytes
                 connection.request("GET", "/metrics", headers={"Host": host})
                 statuses.append(connection.getresponse().status)
     assert statuses == [200, 403]
+
+
+@pytest.mark.slow
+async def test_a_handler_that_waits_for_a_full_redis_keeps_its_process_alive() -> None:
+    with Server() as redis:
+        app = RedBroker(redis.url)
+        orders = app.topic("orders", value=int, partitions=1)
+        invoices = app.topic("invoices", value=int, partitions=1)
+
+        @orders.subscribe(group="billing", stuck_after_s=1)
+        async def bill(number: int) -> None:
+            redis.command("CONFIG", "SET", "maxmemory", "1")
+            await invoices.send(number)
+
+        watch = Watch(app._host)
+        with watch:
+            async with app:
+                await orders.send(1)
+                await until(lambda: watch.state == State("rejected", is_alive=True), timeout_s=60)
+                redis.command("CONFIG", "SET", "maxmemory", "0")
+                await until(lambda: watch.state.is_ready)

@@ -28,7 +28,7 @@ class State(NamedTuple):
 
     @property
     def is_ready(self) -> bool:
-        """Whether the process can serve. One that is `waiting` has an outbox, so its requests need no Redis."""
+        """Whether the process can serve. One that is `waiting` for Redis is a web server, or has an outbox."""
         return self.name in ("ready", "waiting")
 
 
@@ -72,7 +72,11 @@ class Watch:
             return State("unreachable")
         if (self.health["streams"] or {}).get("state") == "rejected":  # handlers that send wait for Redis, too
             return State("rejected")
-        return State("ready") if self.health["healthy"] else State("stuck", is_alive=False)
+        if self.health["healthy"]:
+            return State("ready")
+        if self.health["sending"]["stalls"] and not self.health["failure"]:  # handlers wait for a Redis that is full
+            return State("rejected")
+        return State("stuck", is_alive=False)
 
     def _sample(self) -> None:
         """Note that the event loop runs, read the app's health, ping Redis, and schedule the next sample."""
