@@ -8,9 +8,13 @@ import multiprocessing
 import os
 import sys
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from redbroker.broker.api import load_apis
+from tests.simulation.failing.checker import FailingChecker
+from tests.simulation.failing.program import draw_failing_program
+from tests.simulation.failing.run import FailingRun
 from tests.simulation.limits.checker import LimitChecker
 from tests.simulation.limits.program import draw_program, draw_program_with_keys
 from tests.simulation.limits.run import Run
@@ -23,6 +27,8 @@ KINDS = {
     "totals": (draw_program, Run, LimitChecker),
     "keys": (draw_program_with_keys, Run, LimitChecker),
     "sets": (draw_program_with_sets, SetRun, SetChecker),
+    "failing": (draw_failing_program, FailingRun, FailingChecker),
+    "failing-for-hours": (partial(draw_failing_program, lasts_hours=True), FailingRun, FailingChecker),
 }
 
 
@@ -55,7 +61,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("first", type=int)
     parser.add_argument("count", type=int)
-    parser.add_argument("--kind", choices=KINDS, default="totals", help="limits in total, also for keys, or job sets")
+    parser.add_argument("--kind", choices=KINDS, default="totals", help="limits, job sets, or work that fails")
     parser.add_argument("--all", action="store_true", help="continue after a seed has failed")
     parser.add_argument("--trace", type=Path, help="a file for the attempts and Redis commands of the last seed")
     options = parser.parse_args()

@@ -1,0 +1,131 @@
+"""Runs a program with the real SDK and scripts: its sender, its readers, its restarts and its cuts."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import time
+from collections.abc import Callable
+from typing import Any
+
+from redbroker import Consumer, RedBroker
+from tests.simulation.failing.checker import BACKOFF_MAX_S
+from tests.simulation.failing.history import FailingHistory
+from tests.simulation.failing.program import BEGIN_S, Disturbance, Program
+from tests.simulation.failing.service import DEAD_LETTERS, RESULTS, Webhooks
+from tests.simulation.limits.base_run import BaseRun, wait_until
+from tests.simulation.limits.history import Fault
+from tests.simulation.processes import Process
+from tests.simulation.world import URL
+
+QUIET_S = 10
+
+
+class FailingRun(BaseRun):
+    """One run. At its end, a new process takes over, which must find nothing to do."""
+
+    history: FailingHistory
+
+    def __init__(self, program: Program, seed: int) -> None:
+        super().__init__(FailingHistory(), seed)
+        self._program = program
+        self._cut_process: Process | None = None
+
+    def _declare(self, url: str, process: str) -> tuple[RedBroker, dict[str, Any]]:
+        return Webhooks(url, process, self._program, self.history).app, {}
+
+    async def _connect(self, process: Process, factory: Callable[[], Any], host: str) -> Any:
+        if process is self._cut_process:
+            raise ConnectionRefusedError(111, "Connection refused")
+        return await super()._connect(process, factory, host)
+
+    async def _direct(self) -> None:
+        history = self.history
+        sender = Webhooks(URL, "main", self._program, history)
+        for _ in range(self._program.processes):
+            await self._add_service()
+        self._start_task(self._create_process("reader"), self._read_outputs())
+        await asyncio.sleep(QUIET_S)
+        async with sender.app.sending():
+            self._began_s = time.monotonic()
+            history.failure_began_s = self._began_s + BEGIN_S
+            history.failure_ended_s = history.failure_began_s + self._program.failure_s
+            await asyncio.gather(self._send_items(sender), self._cause_disturbances())
+        await self._wait_for_outcomes()
+        while self._services:
+            await self._stop_oldest_service()
+        await self._add_service()
+        await asyncio.sleep(QUIET_S)
+
+    async def _sleep_until(self, at_s: float) -> None:
+        await asyncio.sleep(self._began_s + at_s - time.monotonic())
+
+    async def _send_items(self, sender: Webhooks) -> None:
+        items = self._program.jobs
+        for at_s, numbers in itertools.groupby(range(len(items)), key=lambda number: items[number].at_s):
+            await self._sleep_until(at_s)
+            await asyncio.gather(*map(sender.send, numbers))
+
+    async def _read_outputs(self) -> None:
+        times_by_topic = {DEAD_LETTERS: self.history.dead_letters_s}
+        if self._program.has_results:
+            times_by_topic[RESULTS] = self.history.results_s
+        settings = {"auto_offset_reset": "earliest", "isolation_level": "read_committed"}
+        async with Consumer(*times_by_topic, storage=URL, **settings) as consumer:
+            async for record in consumer:
+                value = json.loads(record.value)
+                number = value.get("arguments", value)["number"]
+                times_by_topic[record.topic][number].append(time.monotonic())
+
+    async def _wait_for_outcomes(self) -> None:
+        for _ in range(2 * BACKOFF_MAX_S // QUIET_S):
+            succeeded = {call.number for call in self.history.calls if not call.has_failed}
+            ended = succeeded | self.history.dead_letters_s.keys()
+            await asyncio.sleep(QUIET_S)
+            if len(ended) == len(self._program.jobs):
+                return
+
+    # --- restarts and cuts ---------------------------------------------------------------------------------------
+
+    async def _add_service(self) -> None:
+        self._services.append(await self._start_service(through_worker=False))
+
+    async def _stop_oldest_service(self) -> None:
+        service = self._services.pop(0)
+        service.is_stopping = True
+        await wait_until(lambda: service.process.is_dead)
+
+    async def _cause_disturbances(self) -> None:
+        for disturbance in self._program.faults:
+            await self._sleep_until(disturbance.at_s)
+            process = self._services[0].process
+            fault = Fault(disturbance.kind, process.name, time.monotonic(), disturbance.duration_s)
+            self.history.faults.append(fault)
+            await self._disturb(disturbance, process)
+            fault.ended_s = time.monotonic()
+
+    async def _disturb(self, disturbance: Disturbance, process: Process) -> None:
+        match disturbance.kind:
+            case "join":
+                await self._add_service()
+            case "restart":
+                await self._stop_oldest_service()
+                await asyncio.sleep(disturbance.duration_s)
+                await self._add_service()
+            case "cut":
+                self._cut_process = process
+                for link in list(self.network.links):
+                    if link.process is process:
+                        link.reset()
+                await asyncio.sleep(disturbance.duration_s)
+                self._cut_process = None
+            case "outage":
+                self.history.has_outage = True
+                await asyncio.sleep(disturbance.duration_s)
+                self.history.has_outage = False
+            case "redis":
+                self._redis.is_down = True
+                self.network.reset(self._redis)
+                await asyncio.sleep(disturbance.duration_s)
+                self._redis.is_down = False

@@ -1,0 +1,63 @@
+"""Drawn programs whose work fails have no anomaly, and faults that are planted in a copy of the product are found."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from tests.simulation.failing.program import COMBINATIONS, KINDS
+from tests.simulation.limits.test_runs import Planted, run_seeds
+from tests.simulation.test_runs import ROOT
+from tests.support.repetitions import long_seeds, quick_and_long
+
+FAILING = ("--kind", "failing")
+RULE = "app/calls/fault_rule.py"
+WATCH = "app/calls/outage_watch.py"
+NOTE = "machines/done_records.py"
+FAULTS = {
+    "each failure counts": (25, Planted("wrong-dead-letter", RULE, "return suspect.is_at_fault", "return True")),
+    "no key is at fault": (38, Planted("missing-dead-letter", RULE, "\nMARGIN = 6", "\nMARGIN = 6_000")),
+    "probes do not slow down": (25, Planted("too-many-calls", WATCH, "min(round_count, len(DELAYS_S) - 1)", "0")),
+    "probes are rare": (25, Planted("slow-recovery", WATCH, "3.2, 4.0)", "3.2, 400.0)")),
+    "the note is not read": (3, Planted("repeated", NOTE, "if offset >= self.end:", "if True:")),
+    "the note covers waiting records": (
+        3,
+        Planted("lost", NOTE, "index = bisect_right(self.open_ranges, (offset, math.inf))", "return True"),
+    ),
+}
+"""Each with a seed that finds it."""
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(3_600)
+@pytest.mark.parametrize("seeds", quick_and_long(range(55, 58), long_seeds(0, COMBINATIONS)))
+def test_drawn_programs_have_no_anomaly(seeds: range, tmp_path: Path) -> None:
+    code, output = run_seeds(tmp_path, seeds, FAILING)
+    assert code == 0, output
+    assert output.count("ok seed") == len(seeds)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(3_600)
+def test_a_failure_of_hours_has_no_anomaly(tmp_path: Path) -> None:
+    code, output = run_seeds(tmp_path, long_seeds(0, len(KINDS)), ("--kind", "failing-for-hours"))
+    assert code == 0, output
+
+
+def test_each_fault_has_its_place_in_the_source() -> None:
+    for name, (_, fault) in FAULTS.items():
+        assert (ROOT / "redbroker" / fault.file).read_text().count(fault.right) == 1, name
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("name", FAULTS)
+def test_a_planted_fault_is_found(name: str, tmp_path: Path) -> None:
+    seed, fault = FAULTS[name]
+    shutil.copytree(ROOT / "redbroker", tmp_path / "redbroker")
+    path = tmp_path / "redbroker" / fault.file
+    path.write_text(path.read_text().replace(fault.right, fault.wrong))
+    _, output = run_seeds(tmp_path, range(seed, seed + 1), FAILING)
+    assert f" x {fault.anomaly}: " in output
