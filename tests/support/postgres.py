@@ -61,6 +61,15 @@ class Postgres:
             self._process.wait()
         self._server.close()
 
+    def start_as_standby(self) -> None:
+        """Start the server again after `stop`. It rejects writes until `promote`."""
+        Path(self._folder, "data", "standby.signal").touch()
+        self.start()
+
+    def promote(self) -> None:
+        with connect(self.port) as db:
+            db.execute("SELECT pg_promote()")
+
     def new_database(self, driver: str = "psycopg") -> str:
         """Create an empty database, and return its URL for SQLAlchemy."""
         name = f"test_{uuid.uuid4().hex}"

@@ -53,6 +53,16 @@ def take_over(ending: Ending, partition_s: float, job_s: float, age_s: float = 1
     ending.history.append(make_job(101 + job_s, "shipping-2", "invoke"))
 
 
+def wait_in_flow(ending: Ending, age_s: float) -> None:
+    ending.history.append({"at": 101, "f": "flow", "type": "invoke"})
+    ending.history.append(make_call(110, "shipping-1", 17) | {"age_s": age_s})
+    ending.history.append({"at": 120, "f": "flow", "type": "ok"})
+
+
+def take_stock(ending: Ending, *steps: str) -> None:
+    ending.history.extend({"at": 101, "by": "stock-1", "f": "stock", "type": step, "number": 1} for step in steps)
+
+
 SABOTAGE: list[tuple[str, Callable[[Ending], object]]] = [
     ("effect-missing", lambda ending: ending.effects["booked"].clear()),
     ("effect-doubled", lambda ending: ending.effects["labelled"].append(1)),
@@ -69,6 +79,9 @@ SABOTAGE: list[tuple[str, Callable[[Ending], object]]] = [
     ("slow-takeover", lambda ending: take_over(ending, partition_s=9, job_s=1, age_s=5.1)),
     ("slow-takeover", lambda ending: take_over(ending, partition_s=1, job_s=60)),
     ("slow-takeover", lambda ending: ending.history.append(make_change(101, "kill", "shipping-1"))),
+    ("held-up", lambda ending: wait_in_flow(ending, age_s=5.1)),
+    ("limited-job-repeated", lambda ending: take_stock(ending, "invoke", "invoke", "ok")),
+    ("limited-job-lost", lambda ending: take_stock(ending, "invoke")),
     ("needs-person", lambda ending: ending.history.append(make_change(101, "unready", "orders-3"))),
     ("needs-person", lambda ending: ending.history.append({"f": "repair", "type": "fail", "output": "no command"})),
 ]

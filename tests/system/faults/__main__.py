@@ -27,6 +27,7 @@ from tests.system.faults.disk import a_disk
 from tests.system.faults.elected.run import describe_result, run_elected
 from tests.system.faults.lossy import LOSSY_SETUPS
 from tests.system.faults.mishaps.checker import check
+from tests.system.faults.mishaps.drawn import MISHAPS
 from tests.system.faults.mishaps.run import describe_ending, run_mishaps
 from tests.system.faults.report import conclusion, page
 from tests.system.faults.rolling import clients_of, roll
@@ -55,6 +56,7 @@ def long_run(
     cache: Annotated[bool, typer.Option("--cache", help="A neighbour keeps Redis full (volatile-lru).")] = False,
     lossy: Annotated[Lossy | None, typer.Option(help="Services on a storage that loses records.")] = None,
     mishaps: Annotated[bool, typer.Option("--mishaps", help="Four services with PostgreSQL, and mishaps.")] = False,
+    only: Annotated[str, typer.Option(help=f"With --mishaps: some of {', '.join(MISHAPS)}.")] = "",
     elected: Annotated[bool, typer.Option("--elected", help="No workers; the elected process fails.")] = False,
     moves: Annotated[bool, typer.Option("--moves", help="Only moves of slots, also with --voters.")] = False,
     alone: Annotated[bool, typer.Option("--alone", help="One fault at a time, to measure its pause.")] = False,
@@ -81,6 +83,9 @@ def long_run(
         sys.exit("--mishaps has its own servers, clients and faults; fix: leave out the options that choose others")
     if elected and (mishaps or lossy or chooses_servers or redis):
         sys.exit("--elected has its own servers, clients and faults; fix: leave out the options that choose others")
+    names = only.split(",") if only else list(MISHAPS)
+    if only and not (mishaps and set(names) <= set(MISHAPS)):
+        sys.exit("--only needs --mishaps and their names; fix: write it as in --mishaps --only migration,slow-record")
     if release and not (lossy or mishaps):
         sys.exit("--release needs --lossy or --mishaps; fix: add one, or use --from for a rolling update")
     if os.environ.get("REQUIRE_TOOLS") == "1" and not (old or lossy or mishaps or elected):
@@ -90,7 +95,8 @@ def long_run(
     number = random.randrange(1_000_000) if seed is None else seed
     out.mkdir(parents=True, exist_ok=True)
     if mishaps:
-        sys.exit(report_mishaps(number, 60 * minutes, out / str(number), released(release) if release else TODAY))
+        version = released(release) if release else TODAY
+        sys.exit(report_mishaps(number, 60 * minutes, out / str(number), version, names))
     history = out / f"{number}.jsonl"
     report = out / f"{number}.html"
     history.unlink(missing_ok=True)
@@ -144,9 +150,9 @@ def long_run(
     sys.exit(not outcome.valid)
 
 
-def report_mishaps(seed: int, seconds: float, folder: Path, version: Version) -> int:
+def report_mishaps(seed: int, seconds: float, folder: Path, version: Version, names: list[str]) -> int:
     """Run the shop with its mishaps, print the report, and return the exit code."""
-    ending = run_mishaps(seed, seconds, folder, version)
+    ending = run_mishaps(seed, seconds, folder, version, names)
     print(f"seed {seed}:", "\n".join(describe_ending(ending, folder)))
     return 1 if check(ending) else 0
 

@@ -9,6 +9,8 @@ dead-letter-missing, -doubled    and each of them is one
 attempt-used                     a good event is always in its first attempt
 partition-taken, job-taken       work moves only when a process of its service starts, stops or is killed
 slow-takeover                    the work of a killed process continues within 5 s
+held-up                          good work starts within 5 s while only that of another customer fails
+limited-job-repeated, -lost      a job with a limit runs again only after a kill, and then it does
 needs-person                     no process ends by itself, fails to get ready or to stop; the repair succeeds
 """
 
@@ -20,9 +22,16 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from tests.system.faults.mishaps.shop import CUSTOMERS, is_declined, is_unbillable, is_unmailable
+from tests.system.faults.mishaps.shop import (
+    UNREACHABLE_ORDERS,
+    is_declined,
+    is_unbillable,
+    is_unmailable,
+    name_customer,
+)
 
 TAKEOVER_S = 5.0
+START_S = 5.0
 REBALANCE_S = 20.0
 """For so long after a process has come or gone, the partitions of its service may move."""
 ORDERED_EFFECTS = ("billed", "noted", "shipped", "mailed")
@@ -59,6 +68,8 @@ def check(ending: Ending) -> list[Anomaly]:
         check_partitions,
         check_jobs,
         check_takeovers,
+        check_flow,
+        check_limited_jobs,
         check_processes,
     )
     return [anomaly for find_anomalies in checks for anomaly in find_anomalies(ending)]
@@ -78,7 +89,7 @@ def expect_effects(effects: dict[str, list[int]]) -> dict[str, set[int]]:
         "noted": billed,
         "mailed": {order for order in billed if not is_unmailable(order)},
         "shipped": paid,
-        "labelled": paid,
+        "labelled": {order for order in paid if order not in UNREACHABLE_ORDERS},
     }
 
 
@@ -100,12 +111,12 @@ def check_effects(ending: Ending) -> Iterator[Anomaly]:
 
 def check_order(ending: Ending) -> Iterator[Anomaly]:
     for name in ORDERED_EFFECTS:
-        latest_by_customer: dict[int, int] = {}
+        latest_by_customer: dict[str, int] = {}
         for order in ending.effects.get(name, ()):
-            latest = latest_by_customer.get(order % CUSTOMERS, 0)
+            latest = latest_by_customer.get(name_customer(order), 0)
             if order < latest:
                 yield Anomaly("out-of-order", f"order {order} is {name} after order {latest}")
-            latest_by_customer[order % CUSTOMERS] = max(order, latest)
+            latest_by_customer[name_customer(order)] = max(order, latest)
 
 
 def check_dead_letters(ending: Ending) -> Iterator[Anomaly]:
@@ -123,8 +134,10 @@ def check_dead_letters(ending: Ending) -> Iterator[Anomaly]:
 
 
 def check_attempts(ending: Ending) -> Iterator[Anomaly]:
+    bugs = {(get_service(op["by"]), op["order"]) for op in ending.select("bug", "fail")}
     for op in ending.select("call", "invoke"):
-        if op["attempt"] > 1 and not is_bad(get_service(op["by"]), op["order"]):
+        service = get_service(op["by"])
+        if op["attempt"] > 1 and not is_bad(service, op["order"]) and (service, op["order"]) not in bugs:
             yield Anomaly("attempt-used", f"{op['by']} has order {op['order']} in attempt {op['attempt']}")
 
 
@@ -159,6 +172,33 @@ def check_takeovers(ending: Ending) -> Iterator[Anomaly]:
     for work, seconds in measure_takeovers(ending).items():
         if seconds > TAKEOVER_S:
             yield Anomaly("slow-takeover", f"{work} waited for {seconds:.1f} s")
+
+
+def check_flow(ending: Ending) -> Iterator[Anomaly]:
+    first_calls: dict[tuple[str, int], Op] = {}
+    for op in ending.select("call", "invoke") + ending.select("job", "invoke"):
+        service = "labels" if op["f"] == "job" else get_service(op["by"])
+        first_calls.setdefault((service, op["order"]), op)
+    bugs = {(get_service(op["by"]), name_customer(op["order"])) for op in ending.select("bug", "fail")}
+    for begin, end in zip(ending.select("flow", "invoke"), ending.select("flow", "ok"), strict=True):
+        for (service, order), op in first_calls.items():
+            if order >= UNREACHABLE_ORDERS.start or (service, name_customer(order)) in bugs:
+                continue
+            wait_s = min(op["at"], end["at"]) - max(op["at"] - op.get("age_s", 0), begin["at"])
+            if wait_s > START_S:
+                yield Anomaly("held-up", f"order {order} has waited for {wait_s:.1f} s in {service}")
+
+
+def check_limited_jobs(ending: Ending) -> Iterator[Anomaly]:
+    kills = {op["process"]: op["at"] for op in ending.select("process", "kill")}
+    holders: dict[int, str] = {}
+    for op in ending.select("stock", "invoke"):
+        holder = holders.get(op["number"])
+        if holder and op["at"] < kills.get(holder, math.inf):
+            yield Anomaly("limited-job-repeated", f"{op['by']} has started the job of {holder} at {op['at']}")
+        holders[op["number"]] = op["by"]
+    for number in holders.keys() - {op["number"] for op in ending.select("stock", "ok")}:
+        yield Anomaly("limited-job-lost", f"the job of {holders[number]} has not ended")
 
 
 def check_processes(ending: Ending) -> Iterator[Anomaly]:
@@ -211,11 +251,16 @@ def list_first_attempts(ending: Ending) -> list[Op]:
 
 
 def is_bad(service: str, order: int) -> bool:
-    """Whether a service always fails on an order."""
-    return (service == "billing" and is_unbillable(order)) or (service == "mails" and is_unmailable(order))
+    """Whether a service, or the queue of labels, always fails on an order that reaches it."""
+    if is_unbillable(order):
+        return service == "billing"
+    if service == "labels":
+        return order in UNREACHABLE_ORDERS and not is_declined(order)
+    return service == "mails" and is_unmailable(order)
 
 
-def was_killed(ending: Ending, service: str) -> bool:
+def was_killed(ending: Ending, name: str) -> bool:
+    service = "shipping" if name == "labels" else name
     return any(get_service(op["process"]) == service for op in ending.select("process", "kill"))
 
 

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from tests.system.faults.history import read_history
 from tests.system.faults.mishaps.checker import Ending, check, check_dead_letters, expect_effects, measure_takeovers
+from tests.system.faults.mishaps.databases import DRIVERS
 from tests.system.faults.mishaps.drawn import MISHAPS
 from tests.system.faults.mishaps.stage import PROCESSES, Stage
 from tests.system.faults.versions import TODAY, Version
@@ -35,8 +36,11 @@ def run_mishaps(
     folder.mkdir(parents=True)
     remote_services = dice.sample(list(PROCESSES), 2)
     log.info("%s connect to the worker", " and ".join(remote_services))
+    # Two seeds in a row give each service both drivers.
+    drivers = {service: list(DRIVERS)[(seed + index) % len(DRIVERS)] for index, service in enumerate(PROCESSES)}
+    log.info("drivers: %s", drivers)
     given_up: set[Effect] = set()
-    with Stage(folder, version, remote_services) as stage:
+    with Stage(folder, version, remote_services, drivers) as stage:
         wait_for_effects(stage, given_up)
         for name in draw_names(dice, names, deadline_s=time.monotonic() + seconds):
             log.info("%s", name)

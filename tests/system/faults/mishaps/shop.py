@@ -19,26 +19,26 @@ from operator import or_
 from pathlib import Path
 from typing import Any, Literal
 
-from sqlalchemy import Column, Integer, MetaData, String, Table, create_engine
-
 from examples.services.shared import Declined, Paid, Placed
-from redbroker import Context, Job, RedBroker, Retry, outbox_tables
+from redbroker import Context, Job, RedBroker, Retry
 from tests.system.faults.history import History
+from tests.system.faults.mishaps.databases import DRIVERS, Change
 
 PARTITIONS = 4
 CUSTOMERS = 16
 LONG_JOB_S = 8.0
 """Longer than the takeover of a killed process, so that a takeover from a living one shows."""
+STOCKTAKING_S = 12.0
+STOCK_LOCK_S = 30.0
+UNREACHABLE_ORDERS = range(1_000_000, 2_000_000)
+"""The orders of a customer whose endpoints for mails and labels are dead for good."""
+SLOW_ORDERS = range(2_000_000, 3_000_000)
+"""The orders whose statement in billing always exceeds its time limit."""
+BUG_CUSTOMER = 5
 
-tables = MetaData()
-effects = Table(
-    "effects",
-    tables,
-    Column("position", Integer, primary_key=True),
-    Column("name", String),
-    Column("number", Integer),
-)
-outbox_tables(tables)
+
+class CarrierError(Exception):
+    """The server that prints labels does not answer. No database driver raises this."""
 
 
 @dataclass(frozen=True)
@@ -55,16 +55,27 @@ class Deployment:
     group: str
     former_group: str | None
     fee_types: int
+    driver: str
+    waits_for_fixes: bool
+    has_bug: bool = False
+
+
+def name_customer(order: int) -> str:
+    if order in UNREACHABLE_ORDERS:
+        return "unreachable"
+    if order in SLOW_ORDERS:
+        return "slow"
+    return f"customer-{order % CUSTOMERS}"
 
 
 def is_unbillable(order: int) -> bool:
-    """Whether billing always fails on this order, with an ordinary exception."""
-    return order % 200 == 50
+    """Whether billing always fails on this order, with an ordinary exception or a timeout."""
+    return order % 200 == 50 or order in SLOW_ORDERS
 
 
 def is_unmailable(order: int) -> bool:
     """Whether the mail for this order always fails, with the exception of an outage."""
-    return order % 200 == 150
+    return order % 200 == 150 or order in UNREACHABLE_ORDERS
 
 
 def is_declined(order: int) -> bool:
@@ -93,9 +104,8 @@ class Service:
         self.deployment = deployment
         self.history = History(Path(deployment.history), deployment.process)
         self.app = RedBroker(deployment.storage_url, service_name=deployment.service)
-        self.engine = create_engine(deployment.database_url)
-        self.outbox = self.app.outbox(self.engine)
-        self.inbox = self.app.inbox(self.engine)
+        self.database = DRIVERS[deployment.driver](self.app, deployment.database_url)
+        self.inbox = self.database.inbox
         self.fees = declare_fees(deployment.fee_types)
         self.orders = self.app.topic("orders", key=str, value=reduce(or_, self.fees, Placed), partitions=PARTITIONS)
         self.payments = self.app.topic("payments", key=str, value=Paid | Declined, partitions=PARTITIONS)
@@ -111,16 +121,15 @@ class Service:
         age_s = time.time() - ctx.record.timestamp_ms / 1000
         self.history.add("call", "invoke", log=log, order=order, attempt=ctx.attempt, age_s=age_s)
 
+    def call_mail_server(self) -> None:
+        socket.create_connection(("127.0.0.1", self.deployment.mail_port)).close()
+
     def note_begin(self) -> None:
         self.history.add("process", "begin", process=self.deployment.process)
 
     def run(self) -> None:
         self.note_begin()
         self.app.run(http=f"127.0.0.1:{self.deployment.http_port}")
-
-
-def store_effect(db: Any, name: str, order: int) -> None:
-    db.execute(effects.insert().values(name=name, number=order))
 
 
 def run_orders(service: Service) -> None:
@@ -135,19 +144,25 @@ def run_orders(service: Service) -> None:
         pass
 
     @web.post("/orders/{order}")
-    def buy(order: int) -> None:
-        key = f"customer-{order % CUSTOMERS}"
-        with service.engine.begin() as db:
-            store_effect(db, "placed", order)
-            service.outbox.add(db, service.orders, Placed(order, cents=900, country="DE"), key=key)
-            if service.fees and order % 5 == 1:
-                store_effect(db, "charged", order)
-                service.outbox.add(db, service.orders, service.fees[-1](order), key=key)
+    async def buy(order: int) -> None:
+        key = name_customer(order)
+        changes = [Change("placed", order, service.orders, Placed(order, cents=900, country="DE"), key)]
+        if service.fees and order % 5 == 1:
+            changes.append(Change("charged", order, service.orders, service.fees[-1](order), key))
+        await service.database.commit(changes)
+
+    if service.deployment.waits_for_fixes:
+        service.options["retry"] = Retry(attempts=None, keep_order=True)
 
     @service.payments.subscribe(group=service.deployment.group, inbox=service.inbox, **service.options)
-    def note(event: Paid | Declined, ctx: Context) -> None:
+    @service.database.build_handler
+    def note(event: Paid | Declined, ctx: Context) -> list[Change]:
         service.note_call(event.order, ctx)
-        store_effect(ctx.db, "noted", event.order)
+        # Only every second order of the customer fails, so that the others could pass it.
+        if service.deployment.has_bug and event.order % (2 * CUSTOMERS) == BUG_CUSTOMER:
+            service.history.add("bug", "fail", order=event.order)
+            raise KeyError("currency")
+        return [Change("noted", event.order)]
 
     # A request fails while the database is away. That is no line of RedBroker.
     logging.getLogger("uvicorn.error").disabled = True
@@ -160,16 +175,19 @@ def run_billing(service: Service) -> None:
     billing = service.orders.group(service.deployment.group, inbox=service.inbox, **service.options)
 
     @billing.on(Placed)
-    def bill(event: Placed, ctx: Context) -> None:
+    @service.database.build_handler
+    def bill(event: Placed, ctx: Context) -> list[Change]:
         service.note_call(event.order, ctx)
+        if event.order in SLOW_ORDERS:
+            return [Change("billed", event.order, is_slow=True)]
         if is_unbillable(event.order):
             raise LookupError(f"order {event.order} has no price")
-        store_effect(ctx.db, "billed", event.order)
         result = Declined(event.order) if is_declined(event.order) else Paid(event.order, event.country)
-        service.outbox.add(ctx.db, service.payments, result, key=ctx.key)
+        return [Change("billed", event.order, service.payments, result, ctx.key)]
 
-    def book(event: Any, ctx: Context) -> None:
-        store_effect(ctx.db, "booked", event.order)
+    @service.database.build_handler
+    def book(event: Any, ctx: Context) -> list[Change]:
+        return [Change("booked", event.order)]
 
     for fee in service.fees:
         billing.on(fee)(book)
@@ -178,34 +196,37 @@ def run_billing(service: Service) -> None:
 
 def run_shipping(service: Service) -> None:
     """Ship each paid order in a transaction of its own, and print its label in a job."""
-    labels = service.app.queue("labels")
+    labels = service.app.queue("labels", retry=Retry(**keep_known(Retry, outage_on=(CarrierError,))))
 
-    def store_label(job: Job, order: int) -> None:
-        with service.engine.begin() as db:
-            if service.inbox.is_new(db, job):
-                store_effect(db, "labelled", order)
+    def call_carrier(order: int) -> None:
+        if order in UNREACHABLE_ORDERS:
+            raise CarrierError
+        try:
+            service.call_mail_server()
+        except ConnectionError as error:
+            raise CarrierError from error
 
     @labels.function
     async def print_label(job: Job, order: int) -> None:
-        service.history.add("job", "invoke", order=order, attempt=job.attempt)
+        age_s = time.time() - job.record.timestamp_ms / 1000
+        service.history.add("job", "invoke", order=order, attempt=job.attempt, age_s=age_s)
         try:
+            call_carrier(order)
             await asyncio.sleep(LONG_JOB_S if order % 10 == 3 else 0)
-            await asyncio.to_thread(store_label, job, order)
+            await service.database.commit([Change("labelled", order)], once_for=job)
         except Exception:
             service.history.add("job", "fail", order=order)
             raise
         service.history.add("job", "ok", order=order)
 
-    @service.payments.subscribe(group=service.deployment.group, **service.options)
-    def ship(event: Paid | Declined, ctx: Context) -> None:
+    def ship(event: Paid | Declined, ctx: Context) -> list[Change]:
         service.note_call(event.order, ctx)
         if isinstance(event, Declined):
-            return
-        with service.engine.begin() as db:
-            if service.inbox.is_new(db, ctx):
-                store_effect(db, "shipped", event.order)
-                service.outbox.add(db, print_label, event.order)
+            return []
+        return [Change("shipped", event.order, print_label, event.order)]
 
+    handler = service.database.build_handler(ship, has_inbox=False)
+    service.payments.subscribe(group=service.deployment.group, **service.options)(handler)
     service.run()
 
 
@@ -214,17 +235,42 @@ def run_mails(service: Service) -> None:
     service.options["retry"] = Retry(attempts=5, **keep_known(Retry, outage_on=(ConnectionError,)))
 
     @service.payments.subscribe(group=service.deployment.group, inbox=service.inbox, **service.options)
-    def mail(event: Paid | Declined, ctx: Context) -> None:
+    @service.database.build_handler
+    def mail(event: Paid | Declined, ctx: Context) -> list[Change]:
         service.note_call(event.order, ctx)
         if is_unmailable(event.order):
             raise ConnectionResetError("the mail server hangs up on this address")
-        socket.create_connection(("127.0.0.1", service.deployment.mail_port)).close()
-        store_effect(ctx.db, "mailed", event.order)
+        service.call_mail_server()
+        return [Change("mailed", event.order)]
 
     service.run()
 
 
-SERVICES = {"orders": run_orders, "billing": run_billing, "shipping": run_shipping, "mails": run_mails}
+def declare_stocktaking(app: RedBroker, history: History) -> Any:
+    """Return the function of a job that must never run twice at once."""
+
+    @app.queue("stock", lock=STOCK_LOCK_S, **keep_known(app.queue, max_running=1)).function
+    async def take_stock(number: int) -> None:
+        history.add("stock", "invoke", number=number)
+        await asyncio.sleep(STOCKTAKING_S)
+        history.add("stock", "ok", number=number)
+
+    return take_stock
+
+
+def run_stock(service: Service) -> None:
+    """Take stock. This service runs only during its mishaps."""
+    declare_stocktaking(service.app, service.history)
+    service.run()
+
+
+SERVICES = {
+    "orders": run_orders,
+    "billing": run_billing,
+    "shipping": run_shipping,
+    "mails": run_mails,
+    "stock": run_stock,
+}
 
 if __name__ == "__main__":
     logging.basicConfig(level="INFO", format="%(asctime)s %(levelname)s %(message)s")

@@ -9,10 +9,11 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import math
 import subprocess
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from urllib.request import urlopen
@@ -23,8 +24,8 @@ from tests.support.closing_proxy import ClosingProxy
 from tests.support.postgres import Postgres
 from tests.support.servers import Server, free_port
 from tests.system.faults.history import History
-from tests.system.faults.mishaps import shop
-from tests.system.faults.versions import Version
+from tests.system.faults.mishaps import databases, shop
+from tests.system.faults.versions import TODAY, Version
 
 PROCESSES = {"orders": 1, "billing": 2, "shipping": 2, "mails": 1}
 ORDERS_PER_S = 10
@@ -55,15 +56,18 @@ class Process:
 class Stage:
     """Runs the shop within `with`. The `remote` services connect to the worker. Logs and history go to `folder`."""
 
-    def __init__(self, folder: Path, version: Version, remote: Collection[str]) -> None:
+    def __init__(self, folder: Path, version: Version, remote: Collection[str], drivers: Mapping[str, str]) -> None:
         self.folder = folder
         self.history_path = folder / "history.jsonl"
         self.history = History(self.history_path, "stage")
         self.processes: list[Process] = []
         self.orders_bad_records = True
         """Whether the customer also places the orders on which a service always fails."""
+        self.last_kill_s = -math.inf
         self._version = version
         self._remote = remote
+        self._drivers = drivers
+        self._unusual_numbers = itertools.count()
         self._process_numbers = itertools.count(1)
         self._customer = threading.Thread(target=self._place_orders)
         self._has_closed_shop = threading.Event()
@@ -102,8 +106,11 @@ class Stage:
 
     def start(self, service: str) -> Process:
         """Start a process with the current code of a service."""
-        name = f"{service}-{next(self._process_numbers)}"
-        deployment = replace(self.code[service], process=name, http_port=free_port())
+        return self.start_code(self.code[service])
+
+    def start_code(self, code: shop.Deployment) -> Process:
+        name = f"{code.service}-{next(self._process_numbers)}"
+        deployment = replace(code, process=name, http_port=free_port())
         self.history.add("process", "start", process=name)
         process = Process(deployment, self._spawn(name, shop.__name__, json.dumps(asdict(deployment))))
         self.processes.append(process)
@@ -122,6 +129,7 @@ class Stage:
         """Kill a process. With `is_timed`, nothing else keeps its work from continuing."""
         self.processes.remove(process)
         end_at_once(process.popen)
+        self.last_kill_s = time.monotonic()
         self.history.add("process", "kill", process=process.name, is_timed=is_timed)
 
     def stop(self, process: Process) -> None:
@@ -167,7 +175,7 @@ class Stage:
         orders_by_effect: dict[str, list[int]] = {}
         for deployment in self.code.values():
             with create_engine(deployment.database_url, poolclass=NullPool).connect() as db:
-                for _, name, order in db.execute(shop.effects.select().order_by("position")):
+                for _, name, order in db.execute(databases.effects.select().order_by("position")):
                     orders_by_effect.setdefault(name, []).append(order)
         return orders_by_effect
 
@@ -177,8 +185,12 @@ class Stage:
         for name in (*PROCESSES, "labels"):
             output = self.run_command("consume", f"{name}.dlq")
             assert output.returncode == 0, output.stderr
-            orders_by_topic[name] = [json.loads(line)["order"] for line in output.stdout.splitlines()]
+            values = map(json.loads, output.stdout.splitlines())
+            orders_by_topic[name] = [value.get("arguments", value)["order"] for value in values]
         return orders_by_topic
+
+    def place_unusual_order(self, orders: range) -> None:
+        self._place_order(orders[next(self._unusual_numbers)])
 
     def stop_ordering(self) -> None:
         self._has_closed_shop.set()
@@ -189,7 +201,7 @@ class Stage:
     def _install(self, service: str) -> shop.Deployment:
         """Create the tables of a service, and return its first code."""
         database_url = self.databases[service].new_database()
-        shop.tables.create_all(create_engine(database_url, poolclass=NullPool))
+        databases.tables.create_all(create_engine(database_url, poolclass=NullPool))
         storage_url = f"redis://127.0.0.1:{self.redis_proxy.port}"
         if service in self._remote:
             storage_url = f"kafka://127.0.0.1:{self.worker_proxy.port}"
@@ -204,6 +216,8 @@ class Stage:
             group=service,
             former_group=None,
             fee_types=0,
+            driver=self._drivers[service],
+            waits_for_fixes=self._version == TODAY,
         )
 
     def _spawn(self, name: str, module: str, *arguments: str) -> subprocess.Popen[bytes]:
@@ -212,15 +226,19 @@ class Stage:
             return subprocess.Popen(command, cwd=self._version.clients, stdout=log, stderr=log)
 
     def _place_orders(self) -> None:
-        """Place one order after the other, at the oldest web server. Note those that it has confirmed."""
+        """Place one order after the other."""
         for order in itertools.count(1):
             if self._has_closed_shop.wait(1 / ORDERS_PER_S):
                 return
             if not self.orders_bad_records and (shop.is_unbillable(order) or shop.is_unmailable(order)):
                 continue
-            for web_server in self.list_processes("orders")[:1]:
-                if web_server.request(f"/orders/{order}", b""):
-                    self.history.add("order", "ok", order=order)
+            self._place_order(order)
+
+    def _place_order(self, order: int) -> None:
+        """Place an order at the oldest web server, and note it if that confirms it."""
+        for web_server in self.list_processes("orders")[:1]:
+            if web_server.request(f"/orders/{order}", b""):
+                self.history.add("order", "ok", order=order)
 
 
 def end_at_once(*processes: subprocess.Popen[bytes]) -> None:
