@@ -132,8 +132,13 @@ def draw_items(dice: Random, program: Program) -> tuple[Item, ...]:
         items.append(Item(at_s, name_key(program, customer, len(items)), is_affected))
         is_thin = BEGIN_S + BUSY_S < at_s < end_s - THIN_INTERVAL_S
         at_s += THIN_INTERVAL_S if is_thin else dice.expovariate(ITEMS_PER_S)
+    backlog_keys = FEW_KEYS
+    if program.share == "all" and program.keys == "few":
+        backlog_keys = dice.choice([FEW_KEYS, BACKLOG // 3])
+    # Waiting jobs are offered again every few seconds, which takes too long to simulate for hours.
+    backlog = 0 if program.has("jobs") and program.failure_s == HOURS_S else BACKLOG
     customers = {
-        "all": [dice.randrange(FEW_KEYS) for _ in range(dice.choice([0, BACKLOG]))],
+        "all": [dice.randrange(backlog_keys) for _ in range(dice.choice([0, backlog]))],
         "burst": [FEW_KEYS + dice.randrange(3) for _ in range(BURST)],
         "one key": [0] * (dice.choice([1, BURST]) if program.keys == "few" else 1),
     }.get(program.share, [])
