@@ -240,7 +240,7 @@ class OutageWatch:
         """Note that a key waits no more. Without any, no call shows whether the outage goes on."""
         self._excused[function].discard(key)
         if not self._excused[function]:
-            self._end(function, "nothing waits for the outage any more, after %.1f s.")
+            self._end(function, "this process no longer waits for the outage, after %.1f s.")
 
     def _log(self, function: Hashable) -> None:
         """Log that an outage has begun, or every `REMINDER_S` that it goes on."""

@@ -335,11 +335,12 @@ class RecordProcessor:
         return failure
 
     def _log_retry(self, record: ConsumerRecord, attempt: int, error: Exception) -> None:
-        """Log a failed attempt. If no dead letter will ever report the error, also log one when it lasts."""
+        """Log a failed attempt. Without a limit of attempts, log an error when it lasts, and then be quiet."""
         retry = self._subscription.options["retry"]
         is_unlimited = retry.attempts == UNLIMITED_ATTEMPTS
         name = self._name(record)
-        log.info(
+        log.log(
+            logging.DEBUG if is_unlimited and attempt >= REPORTED_ATTEMPT else logging.INFO,
             "%s: attempt %s failed, the next one is in %s s: %s%s",
             name,
             attempt if is_unlimited else f"{attempt} of {retry.attempts}",
@@ -350,7 +351,7 @@ class RecordProcessor:
         )
         if is_unlimited and attempt == REPORTED_ATTEMPT:
             log.error(
-                "%s has failed %d times, and its key waits until it succeeds: %s. To see all such keys: %s",
+                "%s has failed %d times, and its key waits until it succeeds: %s. To see such keys: %s",
                 name,
                 attempt,
                 format_reason(error),
