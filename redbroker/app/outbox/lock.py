@@ -21,7 +21,7 @@ ATTEMPT_S = 1.0
 """The longest time between two attempts of a relay that does not hold the lock."""
 LOCK = """INSERT INTO redbroker_relay (id, owner, until_ms) VALUES ('relay', ?, NOW_MS + ?)
     ON CONFLICT (id) DO UPDATE SET owner = excluded.owner, until_ms = excluded.until_ms
-    WHERE redbroker_relay.owner = excluded.owner OR redbroker_relay.until_ms < NOW_MS RETURNING id"""
+    WHERE redbroker_relay.owner = excluded.owner OR redbroker_relay.until_ms < NOW_MS - ? RETURNING id"""
 UNLOCK = "DELETE FROM redbroker_relay WHERE owner = ?"
 
 
@@ -35,6 +35,8 @@ class RelayLock:
         self._ownership = ownership
         self._owner = secrets.token_hex(8)
         self._held_until_s = -math.inf
+        self._away_since_s: float | None = None  # when Redis was lost
+        self._back_since_s: float | None = None  # when it first answered after that
         self.is_held_by_other = False
         """Whether the last attempt has failed only because another relay holds the lock."""
 
@@ -53,6 +55,7 @@ class RelayLock:
         lock_s = self._lock_ms / 1000
         attempt_s = min(ATTEMPT_S, lock_s / 5)
         cluster = await self._reach_cluster(timeout_s=lock_s / 2)
+        self._note_outage(began_s, is_away=cluster is None)
         if cluster is None:
             self.is_held_by_other = False
             return attempt_s
@@ -60,7 +63,8 @@ class RelayLock:
             self.is_held_by_other = False
             await self.release()
             return attempt_s
-        is_ours = await self._sql.run(LOCK, self._owner, self._lock_ms)
+        away_s = 0.0 if self._away_since_s is None else time.monotonic() - self._away_since_s
+        is_ours = await self._sql.run(LOCK, self._owner, self._lock_ms, round(away_s * 1000))
         self.is_held_by_other = not is_ours
         self._held_until_s = began_s + lock_s if is_ours else -math.inf
         return lock_s / 4 if self.is_held else attempt_s
@@ -73,6 +77,22 @@ class RelayLock:
         with contextlib.suppress(Exception):
             async with timeout(CLOSE_S):
                 await self._sql.run(UNLOCK, self._owner)
+
+    def _note_outage(self, began_s: float, *, is_away: bool) -> None:
+        """Remember an outage of Redis until half a lock time after its end.
+
+        For so long, a lock that has expired in it is left to its holder. That still has sends under way, which would
+        arrive after the later events that another relay sends.
+        """
+        now_s = time.monotonic()
+        if self._back_since_s is not None and now_s - self._back_since_s >= self._lock_ms / 2000:
+            self._away_since_s = None
+            self._back_since_s = None
+        if is_away:
+            if self._away_since_s is None:
+                self._away_since_s = began_s
+        elif self._away_since_s is not None and self._back_since_s is None:
+            self._back_since_s = now_s
 
     async def _reach_cluster(self, timeout_s: float) -> Cluster | None:
         """Return the cluster of this process, or None if it cannot be reached now."""

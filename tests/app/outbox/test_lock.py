@@ -51,3 +51,28 @@ async def test_a_relay_without_redis_lets_its_lock_expire(table: VirtualTable, m
         )
         await asyncio.sleep(4)
         assert (service["state"], table.run(HOLDER)) == ("standby", [])
+
+
+@pytest.mark.parametrize("holder_returns", [True, False])
+async def test_after_an_outage_of_redis_the_holder_gets_time_to_renew(
+    table: VirtualTable, monkeypatch: pytest.MonkeyPatch, holder_returns: bool
+) -> None:
+    holder = table.build_service(lock="10s")
+    standby = table.build_service(lock="10s")
+    async with holder.app:
+        await asyncio.sleep(0.5)
+        async with standby.app:
+            cut_off = [holder.app.connection.engine, standby.app.connection.engine]
+            monkeypatch.setattr(
+                type(cut_off[0]), "is_reachable", lambda engine: asyncio.sleep(0, engine not in cut_off)
+            )
+            table.send_s["ann:1"] = 33 if holder_returns else 999
+            table.commit("ann:1", "ann:2")
+            await asyncio.sleep(30)
+            table.send_s.clear()
+            cut_off.pop()
+            await asyncio.sleep(3)
+            if holder_returns:
+                cut_off.pop()
+            await asyncio.sleep(5)
+            assert table.stored == ["ann:1", "ann:2"]
