@@ -105,7 +105,7 @@ def find_service_incidents(service_map: ServiceMap) -> list[Incident]:
 
     late_links = defaultdict[str, list["LinkRow"]](list)
     for link in links:
-        if link["group"] and link["group"] not in explained_groups and link["health"] in ("stopped", "lags"):
+        if link["group"] and link["group"] not in explained_groups and _is_late(link):
             late_links[link["group"]].append(link)
     group_incidents = [_describe_late_group(group, own_links, queues) for group, own_links in late_links.items()]
     incidents += [incident for incident in group_incidents if incident.kind != "behind"]
@@ -119,6 +119,14 @@ def find_service_incidents(service_map: ServiceMap) -> list[Incident]:
             if outbox["health"] not in ("fine", "outage") and not is_explained:
                 incidents.append(_describe_late_outbox(name, outbox))
     return incidents + [incident for incident in group_incidents if incident.kind == "behind"]
+
+
+def _is_late(link: LinkRow) -> bool:
+    if link["health"] in ("stopped", "lags"):
+        return True
+    keys = link.get("waiting_keys")
+    # The time of a key begins again in each process. The age of its record does not.
+    return keys is not None and max(keys["duration_s"], link["lag_s"] or 0.0) >= KEY_WAIT_S
 
 
 def find_dead_letter_incidents(rows: Sequence[DeadLetterRow]) -> Iterator[Incident]:
@@ -241,13 +249,19 @@ def _describe_late_group(group: str, links: Sequence[LinkRow], queues: set[str])
         return incident._replace(kind="stopped", sentence=f"{title} has no {readers}", effect=effect)
     summaries = list(filter(None, (link.get("waiting_keys") for link in links)))
     failed_s = max((summary["duration_s"] for summary in summaries), default=0.0)
+    keys = format_count(sum(summary["count"] for summary in summaries), "waiting key")
     if failed_s >= KEY_WAIT_S:
-        keys = format_count(sum(summary["count"] for summary in summaries), "waiting key")
         return incident._replace(
             kind="stuck",
             sentence=f"{title} has {keys}",
             effect=f"A message has failed for {format_duration(failed_s)}, and holds up the later ones of its key. Fix"
             " its error before retention deletes them, or turn it into a dead letter.",
+            fix=format_command("group describe", group),
+        )
+    if summaries:  # either the failures are new, or the process is
+        return incident._replace(
+            sentence=f"{title} is behind, and has {keys}",
+            effect=f"{backlog}A message that fails holds up the later ones of its key.",
             fix=format_command("group describe", group),
         )
     # In a queue, a limit or a long job stops all progress, too.

@@ -298,10 +298,19 @@ async def test_an_outbox_without_its_database_is_an_outage(
 
 
 @pytest.mark.parametrize(
-    ("failed_s", "records_per_s", "headline"),
-    [(7200, 5, "has 1 waiting key"), (7200, 0, "has 1 waiting key"), (3, 5, "is behind")],
+    ("failed_s", "lag_s", "headline"),
+    [
+        (7200, 7200, "has 1 waiting key"),
+        (60, 60, "has 1 waiting key"),
+        (3, 7200, "is behind, and has 1 waiting key"),
+        (3, 60, "is behind, and has 1 waiting key"),
+        (3, 3, None),
+    ],
 )
-def test_only_a_key_that_has_waited_for_long_explains_a_lag(failed_s: int, records_per_s: int, headline: str) -> None:
+@pytest.mark.parametrize("records_per_s", [0, 5])
+def test_waiting_keys_are_named_also_after_a_restart(
+    failed_s: int, lag_s: int, records_per_s: int, headline: str | None
+) -> None:
     keys = {"count": 1, "duration_s": failed_s}
-    late_link = link("shop", "billing", waiting_keys=keys, records_per_s=records_per_s, **WAITING)
-    assert headlines(late_link) == [f"Group billing {headline}"]
+    late_link = link("shop", "billing", waiting_keys=keys, records_per_s=records_per_s, lag=12, lag_s=lag_s)
+    assert headlines(late_link) == ([f"Group billing {headline}"] if headline else [])
