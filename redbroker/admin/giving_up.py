@@ -5,13 +5,12 @@ Only the member that has the record can do that. It finds the request when it ne
 
 from __future__ import annotations
 
-import re
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.groups import load_snapshot
 from redbroker.admin.reports.waiting_keys import WaitingKeyRow, format_position
 from redbroker.base.command_lines import format_command
-from redbroker.base.errors import ErrorCode, KafkaError, UsageError
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.security.permissions import Permission
 
 if TYPE_CHECKING:
@@ -19,23 +18,31 @@ if TYPE_CHECKING:
     from redbroker.admin.reports.groups import GroupSnapshot
 
 
-def parse_position(position: str) -> tuple[str, int, int]:
-    """Return the parts of `TOPIC:PARTITION:OFFSET`. Raises `UsageError`."""
-    match = re.fullmatch(r"([^:]+):([0-9]{1,9}):([0-9]{1,18})", position)
-    if match is None:
-        raise UsageError(f"name the record as TOPIC:PARTITION:OFFSET, such as orders:0:17, not {position!r}")
-    return match[1], int(match[2]), int(match[3])
+OUTAGE_WARNING = (
+    "The service waits for an outage, after which its records go on by themselves. Give this one up only if the fault"
+    " is its own."
+)
 
 
-async def plan_give_up(cluster: Cluster, group: str, topic: str, partition: int, offset: int) -> WaitingKeyRow:
-    """Return the key that waits for a record. Raises a KafkaError if the caller cannot give that record up."""
+class GiveUpPlan(NamedTuple):
+    """The member that has a record, and its dead-letter topic. `row` is None if more keys wait than are listed."""
+
+    member: str
+    dlq: str
+    row: WaitingKeyRow | None
+    is_outage: bool
+
+
+async def plan_give_up(cluster: Cluster, group: str, topic: str, partition: int, offset: int) -> GiveUpPlan:
+    """Return what is known of a waiting record. Raises a KafkaError if the caller cannot give it up."""
     await cluster.require_permission(Permission.READ_GROUP, group)
     await cluster.require_permission(Permission.READ_TOPIC, topic)
     snapshot = await load_snapshot(cluster, group)
     if "waiting_keys" not in snapshot:
         raise KafkaError(ErrorCode.UNSUPPORTED_VERSION, "This needs Redis, or workers of this version.")
     row = find_waiting_key(snapshot, topic, partition, offset)
-    if row is None:
+    owner_rows = [row] if row else _list_keys_of_owner(snapshot, topic, partition, offset)
+    if not owner_rows:
         fix = (
             f"choose one of `{format_command('group describe', group)}`" if snapshot["members"] else "start its service"
         )
@@ -43,12 +50,26 @@ async def plan_give_up(cluster: Cluster, group: str, topic: str, partition: int,
         raise KafkaError(
             ErrorCode.INVALID_REQUEST, f"Group {group} lists no key that waits for {position}. Fix: {fix}."
         )
-    if row["command"] is None:
+    dlq = owner_rows[0]["dlq"]
+    if dlq is None:
         raise KafkaError(
             ErrorCode.INVALID_REQUEST,
             f"Group {group} has no dead-letter topic, so the record would be lost. Fix: add dlq= to its handler.",
         )
-    return row
+    is_outage = any(owner_row["is_outage"] for owner_row in owner_rows)
+    return GiveUpPlan(owner_rows[0]["member"], dlq, row, is_outage)
+
+
+def _list_keys_of_owner(snapshot: GroupSnapshot, topic: str, partition: int, offset: int) -> list[WaitingKeyRow]:
+    """Return the listed keys of the member in which an unlisted key may wait for this record, if there is one."""
+    rows = snapshot["waiting_keys"]
+    if len(rows) == snapshot["waiting_key_count"]:
+        return []
+    for owned in snapshot["partitions"]:
+        is_uncommitted = (owned["committed"] or 0) <= offset < owned["end"]
+        if is_uncommitted and (owned["topic"], owned["partition"]) == (topic, partition):
+            return [row for row in rows if row["member"] == owned["member"]]
+    return []
 
 
 def find_waiting_key(snapshot: GroupSnapshot, topic: str, partition: int, offset: int) -> WaitingKeyRow | None:

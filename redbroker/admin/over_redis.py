@@ -281,8 +281,8 @@ class OverRedis(Cluster):
             await self.engine.renames.forget_ended()
 
     async def give_up_record(self, group: str, topic: str, partition: int, offset: int) -> None:
-        row = await plan_give_up(self, group, topic, partition, offset)
-        request = {format_position(topic, partition, offset): row["member"].encode()}
+        plan = await plan_give_up(self, group, topic, partition, offset)
+        request = {format_position(topic, partition, offset): plan.member.encode()}
         subject = {"group": group, "topic": topic, "partition": str(partition), "offset": str(offset)}
         async with self.caller.audit_block("give up record", **subject):
             await self.engine.activity.store(group, "given_up", request)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from redbroker.admin.giving_up import parse_position, plan_give_up
-from redbroker.base.command_lines import format_command
-from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.admin.giving_up import OUTAGE_WARNING, plan_give_up
+from redbroker.admin.reports.waiting_keys import parse_position
 from redbroker.base.logs import escape_controls
+from redbroker.base.types import TopicPartition
 from redbroker.base.units import format_count
 from redbroker.cli.output import print_result
 from redbroker.cli.shared import Format, confirm, print_note, run_with_cluster
@@ -24,20 +24,28 @@ def confirm_and_give_up(
 ) -> None:
     """Ask whether to give up the record at `TOPIC:PARTITION:OFFSET` in a group, do it, and print the result."""
     topic, partition, offset = parse_position(position)
-    row = run_with_cluster(settings, lambda cluster: plan_give_up(cluster, group, topic, partition, offset))
-    print_note(escape_controls(f"it fails with {row['error']}"))
-    if row["records"] > 1:
-        print_note(f"{format_count(row['records'] - 1, 'later record')} of its key will be handled without it")
+    plan = run_with_cluster(settings, lambda cluster: plan_give_up(cluster, group, topic, partition, offset))
+    row = plan.row
+    if row is None:
+        print_note("too many keys wait to list its error; later records of its key will be handled without it")
+    else:
+        print_note(escape_controls(f"it fails with {row['error']}"))
+        if row["records"] > 1:
+            print_note(f"{format_count(row['records'] - 1, 'later record')} of its key will be handled without it")
+    if plan.is_outage:
+        print_note(OUTAGE_WARNING)
     details = {"group": group, "topic": topic, "partition": partition, "offset": offset}
     if not confirm(
         f"give up {position} in the group {group}", yes=yes, dry_run=dry_run, output=output, details=details
     ):
         return
-    if not run_with_cluster(settings, lambda cluster: give_up_and_wait(cluster, group, row, WAIT_S)):
-        raise KafkaError(
-            ErrorCode.REQUEST_TIMED_OUT,
-            f"The service has not finished {position} within {WAIT_S} s. Its last attempt may still run. Fix: repeat"
-            f" this if `{format_command('group describe', group)}` goes on listing the record.",
-        )
-    sentence = f"gave up {position}: it is a dead letter, unless its last attempt has succeeded"
-    print_result(output, escape_controls(sentence), details)
+    source = TopicPartition(topic, partition)
+    outcome = run_with_cluster(
+        settings, lambda cluster: give_up_and_wait(cluster, group, source, offset, dlq=plan.dlq, wait_s=WAIT_S)
+    )
+    sentences = {
+        "dead": f"gave up {position}: it is a dead letter in {plan.dlq}",
+        "succeeded": f"{position} has succeeded in its last attempt, so it is no dead letter",
+        "unknown": f"gave up {position}: it is a dead letter, unless its last attempt has succeeded",
+    }
+    print_result(output, escape_controls(sentences[outcome]), {**details, "outcome": outcome})

@@ -139,7 +139,7 @@ def render_details(group: GroupSnapshot, *, is_folded: bool = False) -> list[Ren
 
 
 def _render_waiting_keys(group: GroupSnapshot) -> list[RenderableType]:
-    """Return the oldest waiting keys with their errors, and the command that gives up a record."""
+    """Return the number of waiting keys for each cause, the oldest keys of each, and how they go on."""
     rows = group.get("waiting_keys", [])[:KEYS_SHOWN]
     if not rows:
         return []
@@ -148,6 +148,10 @@ def _render_waiting_keys(group: GroupSnapshot) -> list[RenderableType]:
         "",
         f"{format_count(key_count, 'waiting key')}; the lag also counts later records that are done",
     ]
+    if key_count > len(rows):
+        cause_counts = {row["cause"]: row["cause_keys"] for row in group["waiting_keys"] if row["cause"]}
+        lines += [escape_controls(f"  {count:,} with {cause}") for cause, count in cause_counts.items()]
+        lines.append("")
     for row in rows:
         parts = [format_position(row["topic"], row["partition"], row["offset"])]
         if row["key"] is not None:
@@ -158,8 +162,13 @@ def _render_waiting_keys(group: GroupSnapshot) -> list[RenderableType]:
         error = "the key and the error need the permission Read on the topic" if row["error"] is None else row["error"]
         lines += [escape_controls("  " + "  ".join(parts)), f"    {error}"]
     if key_count > len(rows):
-        lines.append(f"  and {key_count - len(rows):,} newer; --format json lists more")
-    command = next((row["command"] for row in rows if row["command"]), None)
+        lines.append(f"  and {key_count - len(rows):,} others; --format json lists more")
+    if any(row["is_outage"] for row in rows):
+        lines.append("records that wait for an outage go on by themselves when it ends")
+    failing_rows = [row for row in rows if not row["is_outage"]]
+    if not failing_rows:
+        return lines
+    command = min(failing_rows, key=lambda row: row["cause_keys"])["command"]  # a frequent error needs a fix instead
     if command is None:
         return [*lines, "a key goes on when its error is fixed"]
     lines.append("a key goes on when its error is fixed, or when you turn its record into a dead letter:")

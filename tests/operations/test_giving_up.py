@@ -78,6 +78,10 @@ class Shop:
 
         @app.topic(self.name, value=bytes).subscribe(**defaults | options)
         async def bill(value: bytes) -> None:
+            if value.endswith(b"hopeless"):
+                raise ValueError("hopeless")
+            if value.endswith(b"bug"):
+                raise KeyError(value)
             if value.decode() in self.failing:
                 raise ConnectionError("<b>[red]\x1b no tax, password=hunter2")
             self.handled.append(value.decode())
@@ -130,11 +134,11 @@ def test_a_waiting_key_is_shown_and_given_up(teams: Teams, scheme: str, monkeypa
             assert "lists no key" in commands.error(f"group give-up {name} {wrong_position} --yes")
         assert "TOPIC:PARTITION:OFFSET" in commands.error(f"group give-up {name} 0:0 --yes")
         [advice] = re.findall(r"redbroker (group give-up .*)", description)
-        commands.out(advice, "--dry-run")
-        commands.out(f"group give-up {name} {name}:0:3 --yes")  # no commit can pass it
+        assert "outage" not in description + commands(advice, "--dry-run").err
+        assert "dead letter in" in commands.out(f"group give-up {name} {name}:0:3 --yes")  # no commit can pass it
         assert shop.list_keys() == [("kim", 2)]
         shop.failing.clear()
-        commands.out(advice, "--yes")  # its last attempt succeeds
+        assert "no dead letter" in commands.out(advice, "--yes")
         wait_until(lambda: len(shop.handled) == 4 and shop.count_audit_lines() == 2, WAIT_S)
         assert not shop.list_keys()
     assert shop.handled == ["ann-1", "lee-2", "kim-1", "kim-2"]
@@ -152,10 +156,44 @@ def test_without_a_dead_letter_topic_or_a_service_nothing_is_given_up(teams: Tea
         assert "give-up" not in shop.commands.out(f"group describe {shop.name}")
         assert "add dlq=" in shop.commands.error(command)
     assert "start its service" in shop.commands.error(command)
-    with shop.run(retry=Retry(outage_on=(ConnectionError,))):
+
+
+def test_in_an_outage_giving_up_is_possible_but_not_advised(teams: Teams) -> None:
+    shop = Shop(teams, "outage")
+    name = shop.name
+    shop.failing = {"eve-1"}
+    shop.send("eve-1")
+    with shop.run(retry=Retry(outage_on=(ConnectionError,))), running_console(teams.storage.url) as site:
         wait_until(shop.list_keys, WAIT_S)
-        shop.commands.out(command)
-    assert shop.trace("kim") == ["dead"]
+        description = shop.commands.out(f"group describe {name}")
+        assert "by themselves" in description
+        assert "give-up" not in description + shop.commands.out("trace eve")
+        for path in (f"/group?name={name}", f"/group/give-up?name={name}&record={name}:0:0"):
+            assert "by themselves" in site.get(path).text
+        result = shop.commands(f"group give-up {name} {name}:0:0 --yes")
+        assert "by themselves" in result.err
+        assert "dead letter in" in result.out
+    assert shop.trace("eve") == ["dead"]
+
+
+@pytest.mark.parametrize("scheme", ["redis", "kafka"])
+def test_among_many_keys_a_rare_error_is_shown_and_any_record_is_given_up(teams: Teams, scheme: str) -> None:
+    shop = Shop(teams, "many", scheme)
+    commands = shop.commands
+    name = shop.name
+    shop.send(*(f"{number:03}-bug" for number in range(70)), "zoe-hopeless", "069-later")
+    with shop.run():
+        wait_until(lambda: ("zoe", 1) in shop.list_keys(), WAIT_S)
+        description = commands.out(f"group describe {name}")
+        for text in ("70 with KeyError (", "1 with ValueError (", "key zoe", f"give-up {name} {name}:0:70"):
+            assert text in description
+        assert "069" not in dict(shop.list_keys())
+        command = f"group give-up {name} {name}:0:69 --yes"
+        assert commands.json(command)["outcome"] == "dead"
+        wait_until(lambda: shop.handled == ["069-later"], WAIT_S)
+        assert "already finished" in commands.error(command)
+        assert "lists no key" in commands.error(f"group give-up {name} {name}:0:72 --yes")
+    assert len(commands.json(f"dlq list {name}.dlq")) == 1
 
 
 @pytest.mark.parametrize(("readable", "visible"), [("group", "topic"), ("topic", "group")])

@@ -110,7 +110,7 @@ class GroupSnapshot(TypedDict):
     outages: NotRequired[list[OutageRow]]
     """What its members wait for now. Workers up to 0.9 do not send it."""
     waiting_keys: NotRequired[list[WaitingKeyRow]]
-    """The oldest ones of each member. Workers up to 0.10 send neither these nor their number."""
+    """The oldest ones of each cause. Workers up to 0.10 send neither these nor their number."""
     waiting_key_count: NotRequired[int]
     open_dead_letters: NotRequired[list[DeadLetterRow] | None]
     """Only `redbroker group describe` adds it, because that reads other topics. None if they cannot be read."""

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
+import re
 import time
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING, TypedDict
+from typing import TYPE_CHECKING, TypedDict, TypeVar
 
 from redbroker.base.command_lines import format_command
+from redbroker.base.errors import UsageError
 from redbroker.engine.groups.key_reports import KeyReport, load_key_reports
 from redbroker.machines.reconciliation import get_label
 from redbroker.security.permissions import Permission
@@ -15,6 +19,8 @@ if TYPE_CHECKING:
     from redbroker.admin.reports import ReportRequest
     from redbroker.engine import Engine
     from redbroker.machines.group import Group
+
+T = TypeVar("T")
 
 
 class WaitingKeyRow(TypedDict):
@@ -25,7 +31,13 @@ class WaitingKeyRow(TypedDict):
     offset: int
     key: str | None
     error: str | None
-    """None if the reader may not read the topic. Then `key` is None, too: both can have data of the record."""
+    """None if the reader may not read the topic. So are `key`, `cause` and `dlq`."""
+    cause: str | None
+    """The type of the error, and the line that has raised it."""
+    cause_keys: int
+    """How many keys of the group wait with this cause."""
+    is_outage: bool
+    """Whether it waits for an outage, and not for a fix."""
     since_ms: int
     """When it first failed in the process that has it now."""
     duration_s: float
@@ -33,6 +45,7 @@ class WaitingKeyRow(TypedDict):
     records: int
     """The failed record, and those that wait behind it."""
     member: str
+    dlq: str | None
     command: str | None
     """Gives the record up. None if its handler has no dead-letter topic."""
 
@@ -53,7 +66,10 @@ async def load_reports(engine: Engine, name: str, group: Group) -> dict[str, Key
 
 
 def build_key_rows(group: str, reports: Mapping[str, KeyReport], request: ReportRequest) -> list[WaitingKeyRow]:
-    """Return the reported keys in the topics that the reader may see, oldest first."""
+    """Return the reported keys in the topics that the reader may see: the oldest of each cause in turn."""
+    cause_counts = Counter[str]()
+    for report in reports.values():
+        cause_counts.update({key.cause: key.cause_count for key in report.oldest if request.sees_topic(key.topic)})
     rows = []
     for member_id, report in reports.items():
         for key in report.oldest:
@@ -67,15 +83,27 @@ def build_key_rows(group: str, reports: Mapping[str, KeyReport], request: Report
                 offset=key.offset,
                 key=key.key if may_read else None,
                 error=key.reason if may_read else None,
+                cause=key.cause if may_read else None,
+                cause_keys=cause_counts[key.cause],
+                is_outage=key.is_outage,
                 since_ms=key.since_ms,
                 duration_s=_measure_age_s(key.since_ms),
                 attempts=key.attempts,
                 records=key.record_count,
                 member=member_id,
-                command=format_command("group give-up", group, position) if report.has_dlq else None,
+                dlq=report.dlq if may_read else None,
+                command=format_command("group give-up", group, position) if report.dlq else None,
             )
             rows.append(row)
-    return sorted(rows, key=lambda row: row["since_ms"])
+    rows_by_cause = defaultdict(list)
+    for row in sorted(rows, key=lambda row: row["since_ms"]):
+        rows_by_cause[row["cause"]].append(row)
+    return take_turns(rows_by_cause.values())
+
+
+def take_turns(lists: Iterable[list[T]]) -> list[T]:
+    """Return the first item of each list, then the second of each, and so on."""
+    return [item for turn in itertools.zip_longest(*lists) for item in turn if item is not None]
 
 
 def count_keys(reports: Mapping[str, KeyReport], rows: Iterable[WaitingKeyRow]) -> int:
@@ -94,6 +122,14 @@ def summarize_keys(reports: list[KeyReport]) -> WaitingKeysSummary | None:
 
 def format_position(topic: str, partition: int, offset: int) -> str:
     return f"{topic}:{partition}:{offset}"
+
+
+def parse_position(position: str) -> tuple[str, int, int]:
+    """Return the parts of `TOPIC:PARTITION:OFFSET`. Raises `UsageError`."""
+    match = re.fullmatch(r"([^:]+):([0-9]{1,9}):([0-9]{1,18})", position)
+    if match is None:
+        raise UsageError(f"name the record as TOPIC:PARTITION:OFFSET, such as orders:0:17, not {position!r}")
+    return match[1], int(match[2]), int(match[3])
 
 
 def _measure_age_s(since_ms: int) -> float:

@@ -26,7 +26,7 @@ from typing import Any, NamedTuple
 from redbroker.app.calls.outage_watch import OutageWatch, Verdict
 from redbroker.app.handlers.backlog import NO_OFFSET, Backlog, Item, Key
 from redbroker.app.handlers.partition_work import Limits, NotDone, PartitionWork
-from redbroker.app.handlers.waiting_keys import Streak
+from redbroker.app.handlers.waiting_keys import Streak, Wait
 from redbroker.base.background import cancel_and_wait
 from redbroker.base.timeouts import timeout
 from redbroker.base.types import TopicPartition
@@ -147,6 +147,12 @@ class Executor:
         """Return up to `limit` keys whose first record has failed, those that have waited longest first."""
         by_partition = map(_describe_waits, self._works.values())
         return list(itertools.islice(heapq.merge(*by_partition, key=lambda key: key.since_ms), limit))
+
+    def iter_waits(self) -> Iterator[tuple[PartitionWork, Key, Wait]]:
+        """Yield all keys whose first record has failed, in no order, as the arguments of `describe_wait`."""
+        for work in self._works.values():
+            for key, wait in work.waiting.waits.items():
+                yield work, key, wait
 
     def list_running(self) -> list[tuple[asyncio.Task[None], list[ConsumerRecord]]]:
         """Return the task and the records of each call that has not ended, the oldest first."""
@@ -425,13 +431,17 @@ def _collect_committable(works: Collection[PartitionWork]) -> dict[TopicPartitio
 
 def _describe_waits(work: PartitionWork) -> Iterator[WaitingKey]:
     for key, wait in work.waiting.waits.items():
-        yield WaitingKey(
-            partition=work.partition,
-            offset=wait.offset,
-            key=key if isinstance(key, bytes) else None,
-            since_ms=wait.since_ms,
-            attempts=wait.attempts,
-            reason=wait.reason,
-            record_count=work.backlog.count_records(key),
-            is_outage=wait.verdict is not Verdict.COUNTS,
-        )
+        yield describe_wait(work, key, wait)
+
+
+def describe_wait(work: PartitionWork, key: Key, wait: Wait) -> WaitingKey:
+    return WaitingKey(
+        partition=work.partition,
+        offset=wait.offset,
+        key=key if isinstance(key, bytes) else None,
+        since_ms=wait.since_ms,
+        attempts=wait.attempts,
+        reason=wait.reason,
+        record_count=work.backlog.count_records(key),
+        is_outage=wait.verdict is not Verdict.COUNTS,
+    )

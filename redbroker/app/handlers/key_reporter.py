@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import logging
+from collections import defaultdict
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports import ReportRequest, catalog
-from redbroker.admin.reports.waiting_keys import format_position, load_given_up
+from redbroker.admin.reports.waiting_keys import load_given_up, parse_position, take_turns
 from redbroker.app.calls.outage_reporter import GAP_S, hide_secrets
+from redbroker.app.handlers.executor import Executor, WaitingKey, describe_wait
 from redbroker.app.handlers.reports import load_names
 from redbroker.base.errors import KafkaError
 from redbroker.base.periodic import repeat_after
+from redbroker.base.types import TopicPartition
 from redbroker.engine.groups.key_reports import (
     KEYS_MAX,
     NAME_SUFFIX,
@@ -24,9 +28,7 @@ from redbroker.engine.groups.key_reports import (
 from redbroker.engine.groups.outage_reports import REFRESH_S
 
 if TYPE_CHECKING:
-    from redbroker.app.handlers.executor import Executor, WaitingKey
     from redbroker.app.handlers.subscription import Subscription
-    from redbroker.base.types import TopicPartition
     from redbroker.client.consumer.consumer import Consumer
     from redbroker.engine.interface import ClientEngine
 
@@ -46,7 +48,7 @@ class KeyReporter:
     ) -> None:
         self._engine = engine
         self._group = subscription.group
-        self._has_dlq = subscription.dlq is not None
+        self._dlq = subscription.dlq
         self._consumer = consumer
         self._executor = executor
         self._give_up = give_up
@@ -76,24 +78,45 @@ class KeyReporter:
 
     async def _follow_requests(self, member_id: str) -> None:
         """Give up the waiting records for which operators have asked this member."""
-        if not (self._has_dlq and self._executor.waiting_key_count):
+        if not (self._dlq and self._executor.waiting_key_count):
             return
         request = ReportRequest(self._group, options={"member": member_id})
         positions = await load_names(self._engine, catalog.GROUP_GIVEN_UP, load_given_up, request)
         if not positions:
             return
-        for key in self._executor.list_waiting(KEYS_MAX):
-            if format_position(*key.partition, key.offset) in positions:
-                self._give_up(key.partition, key.offset)
+        for position in positions:
+            topic, partition, offset = parse_position(position)
+            self._give_up(TopicPartition(topic, partition), offset)
         await asyncio.sleep(GAP_S)  # a quick last attempt shows in this report already
 
     async def _store(self, member_id: str) -> None:
-        oldest = [_describe_key(key) for key in self._executor.list_waiting(KEYS_MAX)]
-        report = encode_key_report(KeyReport(self._executor.waiting_key_count, self._has_dlq, oldest))
+        keys = _choose_keys(self._executor)
+        report = encode_key_report(KeyReport(self._executor.waiting_key_count, self._dlq, keys))
         await self._engine.store_group_reports(self._group, "outages", {member_id + NAME_SUFFIX: report})
 
 
-def _describe_key(key: WaitingKey) -> ReportedKey:
+def _choose_keys(executor: Executor) -> list[ReportedKey]:
+    """Return the oldest keys of each cause in turn, so that a frequent error does not hide a rare one."""
+    waits_by_cause = defaultdict(list)
+    for work, key, wait in executor.iter_waits():
+        waits_by_cause[_find_cause(wait.reason)].append((work, key, wait))
+    key_lists = []
+    for cause, waits in waits_by_cause.items():
+        oldest = heapq.nsmallest(KEYS_MAX, waits, key=lambda entry: entry[2].since_ms)
+        key_lists.append([_describe_key(describe_wait(*entry), cause, len(waits)) for entry in oldest])
+    key_lists.sort(key=lambda keys: keys[0].since_ms)
+    return take_turns(key_lists)
+
+
+def _find_cause(reason: str) -> str:
+    """Return a reason without its message, which can differ for each record: `KeyError (shop.py:41 in bill)`."""
+    error, bracket, location = reason.rpartition(" (")
+    if bracket and ".py:" in location:
+        return error.partition(":")[0] + bracket + location
+    return reason.partition(":")[0]
+
+
+def _describe_key(key: WaitingKey, cause: str, cause_count: int) -> ReportedKey:
     return ReportedKey(
         topic=key.partition.topic,
         partition=key.partition.partition,
@@ -103,4 +126,7 @@ def _describe_key(key: WaitingKey) -> ReportedKey:
         attempts=key.attempts,
         reason=hide_secrets(key.reason),
         record_count=key.record_count,
+        is_outage=key.is_outage,
+        cause=hide_secrets(cause),
+        cause_count=cause_count,
     )

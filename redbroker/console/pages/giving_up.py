@@ -8,7 +8,8 @@ from urllib.parse import urlencode
 from starlette.responses import RedirectResponse
 from starlette.routing import Route
 
-from redbroker.admin.giving_up import parse_position, plan_give_up
+from redbroker.admin.giving_up import OUTAGE_WARNING, plan_give_up
+from redbroker.admin.reports.waiting_keys import parse_position
 from redbroker.console.access import Permission
 from redbroker.console.context import get_cluster, get_user
 from redbroker.console.rendering import render_page
@@ -24,9 +25,15 @@ async def show_give_up(request: Request) -> Response:
     name = request.query_params.get("name", "")
     get_user(request).require_change(Permission.READ_GROUP, name)
     position = request.query_params.get("record", "")
-    row = await plan_give_up(get_cluster(request), name, *parse_position(position))
+    plan = await plan_give_up(get_cluster(request), name, *parse_position(position))
     return render_page(
-        request, "groups/group_give_up.html", name=name, escape_invisible=escape_invisible, position=position, row=row
+        request,
+        "groups/group_give_up.html",
+        name=name,
+        escape_invisible=escape_invisible,
+        position=position,
+        row=plan.row,
+        warning=OUTAGE_WARNING if plan.is_outage else None,
     )
 
 

@@ -1,7 +1,7 @@
 """The waiting keys that the members of a group report to operators.
 
 Such a report is stored, refreshed and expires like one of `outage_reports.py`, under the member id with `NAME_SUFFIX`.
-It is JSON: [key_count, has_dlq, [the fields of a ReportedKey, …]].
+It is JSON: [key_count, dlq, [the fields of a ReportedKey, …]].
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 NAME_SUFFIX = " keys"
 KEYS_MAX = 50
-"""Keys in one report: the oldest ones."""
+"""Keys in one report: the oldest ones of each cause."""
 ROWS_BYTES_MAX = 32_768
 
 
@@ -33,13 +33,18 @@ class ReportedKey(NamedTuple):
     attempts: int
     reason: str
     record_count: int
+    is_outage: bool
+    cause: str
+    """The type of the error, and the line that has raised it."""
+    cause_count: int
+    """How many keys of the member wait with this cause."""
 
 
 class KeyReport(NamedTuple):
-    """How many keys wait in one member, and the oldest of them."""
+    """How many keys wait in one member, and the oldest of each cause. The first one is the oldest of all."""
 
     key_count: int
-    has_dlq: bool
+    dlq: str | None
     oldest: list[ReportedKey]
 
 
@@ -55,12 +60,12 @@ def encode_key_report(report: KeyReport) -> bytes:
     rows = []
     nbytes = 0
     for key in report.oldest[:KEYS_MAX]:
-        row = tuple(key._replace(reason=shorten(key.reason)))
+        row = tuple(key._replace(reason=shorten(key.reason), cause=shorten(key.cause)))
         nbytes += len(orjson.dumps(row))
         if nbytes > ROWS_BYTES_MAX:
             break
         rows.append(row)
-    return orjson.dumps([report.key_count, report.has_dlq, rows]) if rows else b""
+    return orjson.dumps([report.key_count, report.dlq, rows]) if rows else b""
 
 
 def decode_key_report(report: bytes) -> KeyReport | None:
@@ -70,15 +75,15 @@ def decode_key_report(report: bytes) -> KeyReport | None:
     except orjson.JSONDecodeError:
         return None
     match fields:  # a later version may add items
-        case [int(key_count), bool(has_dlq), list(rows), *_] if len(rows) <= key_count < 2**31:
+        case [int(key_count), str() | None as dlq, list(rows), *_] if len(rows) <= key_count < 2**31:
             keys = list(filter(None, map(_decode_key, rows[:KEYS_MAX])))
-            return KeyReport(key_count, has_dlq, keys) if keys else None
+            return KeyReport(key_count, dlq, keys) if keys else None
     return None
 
 
 def _decode_key(row: object) -> ReportedKey | None:
     match row:
-        case [str(), int(), int(), str() | None, int(since_ms), int(), str(), int(), *_]:
+        case [str(), int(), int(), str() | None, int(since_ms), int(), str(), int(), bool(), str(), int(), *_]:
             if 0 <= since_ms <= TIME_MS_MAX:
                 return ReportedKey._make(row[: len(ReportedKey._fields)])
     return None

@@ -24,7 +24,9 @@ def describe_waiting_key(group: str, rows: Iterable[WaitingKeyRow], copy: Copy) 
             continue
         if row["offset"] == offset:
             detail = "Its key waits for it."
-            if row["command"]:
+            if row["is_outage"]:
+                detail += " It goes on by itself when the outage ends."
+            elif row["command"]:
                 detail += f" Fix the error, or turn it into a dead letter: `{row['command']}`."
             return Outcome(group, "retrying", row["attempts"], row["error"] or "", retry=retry, detail=detail)
         if is_whole_key and row["key"] == key and row["offset"] < offset:
