@@ -77,7 +77,8 @@ class RecordLoader:
             chunks.appendleft(chunk)
         stored = chunk.records.get(record.offset)
         # After a failover, another record can have this offset. The subscription notices that, and reads it in order.
-        return stored if stored is not None and stored.leader_epoch == record.leader_epoch else None
+        is_same = stored is not None and (stored.key, stored.timestamp_ms) == (record.key, record.timestamp_ms)
+        return stored if is_same else None
 
     async def _read(self, partition: TopicPartition, offset: int) -> Chunk:
         """Read some records from `offset` on."""
