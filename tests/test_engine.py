@@ -15,6 +15,7 @@ import pytest
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine import Engine
 from redbroker.engine.assembly import new_cluster_id
+from redbroker.engine.health.outage import Outage
 from redbroker.engine.log.log import Append, Read
 from redbroker.engine.metadata.producer_ids import TRANSACTIONAL_FROM
 from redbroker.engine.startup import wait_for_storage
@@ -189,20 +190,20 @@ async def test_the_time_of_the_first_attempt_does_not_count_as_waiting_for_redis
     assert await wait_for_storage(settings, attempt) == "connected"
 
 
-@pytest.mark.parametrize(("on_outage", "line_count"), [(None, 2), (lambda error: None, 11)])
-async def test_a_wait_for_redis_logs_its_beginning_reminders_and_its_end(on_outage, line_count, caplog, monkeypatch):
+@pytest.mark.parametrize(("has_limit", "line_count"), [(True, 2), (False, 61)])
+async def test_a_wait_for_redis_logs_its_beginning_reminders_and_its_end(has_limit, line_count, caplog, monkeypatch):
     now_s = 0.0
 
     async def attempt():
         nonlocal now_s
         now_s += 2
-        if now_s < (3_600 if on_outage else 20):
+        if now_s < (20 if has_limit else 3_600):
             raise StorageError(ErrorCode.BROKER_NOT_AVAILABLE, "Redis is unreachable.")
 
     monkeypatch.setattr("redbroker.engine.startup.RETRY_S", 0)
-    monkeypatch.setattr("redbroker.engine.startup.time", SimpleNamespace(monotonic=lambda: now_s))
+    monkeypatch.setattr("redbroker.engine.health.outage.time", SimpleNamespace(monotonic=lambda: now_s))
     caplog.set_level("INFO")
-    await wait_for_storage(Settings(storage_url="redis://127.0.0.1:1"), attempt, on_outage)
+    await wait_for_storage(Settings(storage_url="redis://127.0.0.1:1"), attempt, None if has_limit else Outage())
     assert len(caplog.messages) == line_count
     assert caplog.messages[0].endswith("Redis is unreachable.")
     assert "has ended after" in caplog.messages[-1]

@@ -268,7 +268,7 @@ class RedBroker(StreamSources, EarlierAttributes):
                      Redis master of a cluster cannot store so many jobs
         priorities   accept `send(priority="high")` and "low". These jobs are in topics of their own, `<name>.high` and
                      `<name>.low`
-        concurrency  how many jobs run at once in this process, for all functions of the queue together
+        concurrency  how many jobs run at once in this process, for all functions of the queue together. Default: 16
         drain_s      how long running jobs of these functions may continue when the app stops
         rate         how many attempts may start within any span of this length, in all processes together: "5/s",
                      "100/m", "1000/h", "1/d" or "10/5m". They can all start at once. The span is at most 31 days.

@@ -73,7 +73,7 @@ class Shop:
     @contextmanager
     def run(self, **options: Any) -> Iterator[RedBroker]:
         app = RedBroker(self.url, service_name=self.name, **self.login)
-        retry = Retry(attempts=None, keep_order=True, backoff="fixed", backoff_s=60)
+        retry = Retry(attempts=None, keep_order=True, backoff="fixed", backoff_s=600)
         defaults = {"group": self.name, "retry": retry, "dlq": f"{self.name}.dlq"}
 
         @app.topic(self.name, value=bytes).subscribe(**defaults | options)
@@ -127,7 +127,7 @@ def test_a_waiting_key_is_shown_and_given_up(teams: Teams, scheme: str, monkeypa
         description = commands.out(f"group describe {name}")
         for text in (description, commands.out("trace kim")):
             assert r"ConnectionError: <b>[red]\x1b no tax, password=***" in text
-        assert "2 keys failing" in commands.out("services")
+        wait_until(lambda: "2 keys failing" in commands.out("services"), WAIT_S)
         assert f"Group {name} has 2 waiting keys" in teams.redis("doctor").out
 
         for wrong_position in (f"{name}:0:1", f"{name}:0:2", f"{name}:7:0"):

@@ -167,7 +167,7 @@ class JobExecutor:
         if function is None or function not in self._outages.paces or self._processor.has_expired(job):
             return True
         has_room = self._limiter is None or self._limiter.has_room_for(job)
-        if self._outages.admit(job, function, has_room=has_room):
+        if self._outages.admit(job, function, has_room=has_room, slot_count=self.concurrency):
             return True
         if self._limiter is not None:
             self._limiter.note_dropped(job)

@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     from redbroker.jobs.store import QueueStore
     from redbroker.settings.config import Settings
 
-log = logging.getLogger(__name__)
+log = logging.getLogger("redbroker.client.app.limits")
 
 LEASE_MS = 4_000
 RENEW_S = 0.3

@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Collection, Hashable
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.calls.outage_watch import DELAYS_S, PROBED, OutageWatch, Verdict, compute_delay_s
+from redbroker.app.calls.outage_watch import DELAYS_S, PROBED, QUIET_S, OutageWatch, Verdict, compute_delay_s
 from redbroker.app.jobs.job import TryAgain
 from redbroker.app.jobs.outages.outage_pace import JobName, OutagePace
 from redbroker.app.jobs.outages.resting_jobs import RestingJobs
@@ -53,6 +53,7 @@ class JobOutages:
         """For the functions whose jobs have failed. While it is empty, only `excuse` needs to be called."""
         self.resting = RestingJobs()
         self._away = set[str]()  # the functions that wait until the probes succeed
+        self._slow_jobs: set[LockedJob] = set()  # admitted, although their key fails slowly
         self._probe_count = 0  # since such a function has succeeded
         self._wakeup = Wakeup()
         self.is_probing = False
@@ -64,7 +65,7 @@ class JobOutages:
         """Whether it makes sense to lock jobs."""
         return not self._away or len(self._away) < self._function_count
 
-    def admit(self, job: LockedJob, function: str, *, has_room: bool) -> bool:
+    def admit(self, job: LockedJob, function: str, *, has_room: bool, slot_count: int) -> bool:
         """Return whether a job of a function in `paces` may start. If not, put it back."""
         pace = self.paces[function]
         name = build_job_name(job, function)
@@ -73,11 +74,18 @@ class JobOutages:
             until_probe_s = compute_delay_s(self._probe_count) / 2
             self.put_back(job, function, max(until_probe_s, pace.rest(name, now_s)))
             return False
-        if self.watch.is_accused(function, pace.find_key(name)):
-            return True
-        delay_s = pace.admit(name, now_s, has_room=has_room)
+        key = pace.find_key(name)
+        may_time_out = pace.fails_slowly and key in pace.waits
+        if may_time_out and self._count_slow_jobs() >= max(1, slot_count // 2):  # the other half is for good keys
+            delay_s: float | None = pace.rest(name, now_s)
+        elif self.watch.is_accused(function, key):
+            delay_s = None
+        else:
+            delay_s = pace.admit(name, now_s, has_room=has_room)
         if delay_s is not None:
             self.put_back(job, function, delay_s)
+        elif may_time_out:
+            self._slow_jobs = {job, *(other for other in self._slow_jobs if other.is_locked)}
         return delay_s is None
 
     def put_back(self, job: LockedJob, function: str, delay_s: float) -> None:
@@ -104,6 +112,8 @@ class JobOutages:
             self._wakeup.wake()
         pace = self.paces[function]
         now_s = self._clock.now_s()
+        if asyncio.get_running_loop().time() - job.since_s >= QUIET_S:
+            pace.fails_slowly = True
         if verdict is Verdict.SUSPECT:
             if key != name and key in pace.waits and not pace.has_failed(name):
                 self.watch.note_busy(key)
@@ -188,6 +198,9 @@ class JobOutages:
             pace.forget_absent(overdue_s)
             if not pace.waits and function not in self.resting.functions:
                 del self.paces[function]
+
+    def _count_slow_jobs(self) -> int:
+        return sum(job.is_locked for job in self._slow_jobs)
 
     def _find_key(self, name: JobName, function: str) -> Hashable:
         pace = self.paces.get(function)

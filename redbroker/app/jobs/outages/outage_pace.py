@@ -65,6 +65,8 @@ class OutagePace:
     def __init__(self, on_forget: Callable[[Hashable], object]) -> None:
         self._on_forget = on_forget
         self.waits = OrderedDict[Hashable, Wait]()
+        self.fails_slowly = False
+        """Whether a failure has kept its slot for long, as a timeout does, since a failed job has last got through."""
         self._line_ends_s = dict.fromkeys(Line, 0.0)
         self._round_count = 0
         self._round_s = 0.0  # when the last round has begun, or one of its jobs has failed
@@ -131,6 +133,7 @@ class OutagePace:
         wait = self.waits.get(key)
         self.forget(key)
         if wait is not None:
+            self.fails_slowly = False
             for other in wait.failed_jobs:
                 if other != job:
                     self.waits[other] = Wait({other: None}, is_due=True, keep_until_s=wait.keep_until_s)

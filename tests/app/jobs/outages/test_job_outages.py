@@ -597,3 +597,26 @@ async def test_a_lost_database_repeats_a_job_only_if_its_options_allow_that(
         await until(lambda: app.health()["queues"][0]["dead"] or app.health()["queues"][0]["outage"])
         assert app.health()["queues"][0]["dead"] == int(not runs_again)
     assert expectations == [runs_again]
+
+
+@pytest.mark.virtual_time
+async def test_a_busy_key_that_times_out_leaves_slots_for_the_others(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    clock_s = asyncio.get_running_loop().time
+    delays_s = []
+
+    @app.queue("webhooks").function(retry=Retry(attempts=2, outage_on=(TimeoutError,)))
+    async def deliver(customer: int, sent_s: float) -> None:
+        if customer == 0:
+            await asyncio.sleep(10)
+            raise TimeoutError
+        delays_s.append(clock_s() - sent_s)
+
+    async with app:
+        for number in range(400):
+            customer = 0 if number % 3 == 0 else 1 + number % 20
+            await deliver.options(key=str(customer)).send(customer, clock_s())
+            await asyncio.sleep(0.2)
+        await until(lambda: len(delays_s) == 266, timeout_s=5)
+        await until(lambda: app.health()["queues"][0]["dead"], timeout_s=300)
+    assert max(delays_s) < 5
