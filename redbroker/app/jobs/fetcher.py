@@ -283,7 +283,7 @@ class JobFetcher:
         for level in self._priority_order.choose_order():
             partitions = self._prepare_read(level, puts_jobs_back=put_back_count > 0 or is_parking or is_search)
             read_began_s = self._clock.now_s()
-            deliveries = await self.reader.read(partitions, max_records=max_jobs - locked_count, max_bytes=READ_BYTES)
+            deliveries = await self._read(partitions, max_jobs - locked_count)
             self._note_read_errors(partitions, deliveries)
             earlier_count = self._outages.resting.added_count
             for (topic, partition), delivery in zip(partitions, deliveries, strict=True):
@@ -304,6 +304,19 @@ class JobFetcher:
         if errors and not locked_count:
             await self._back_off(errors[0])
         return bool(locked_count or errors)
+
+    async def _read(self, partitions: Sequence[tuple[Topic, int]], max_jobs: int) -> Sequence[Delivery | KafkaError]:
+        """Lock jobs in partitions of one topic, and return a delivery or an error for each partition.
+
+        A read would lock this process's own jobs again if their locks have expired, and count an attempt that never
+        runs. So these locks are renewed first, and a partition in which that fails is not read.
+        """
+        errors = {} if self._store.has_only_kafka_apis else await self._locks.renew_before_read(partitions)
+        if not errors:
+            return await self.reader.read(partitions, max_records=max_jobs, max_bytes=READ_BYTES)
+        others = [(topic, partition) for topic, partition in partitions if partition not in errors]
+        deliveries = iter(await self.reader.read(others, max_records=max_jobs, max_bytes=READ_BYTES) if others else ())
+        return [errors.get(partition) or next(deliveries) for _, partition in partitions]
 
     async def _return_undelivered_jobs(self) -> None:
         """Put back the jobs that failed reads have locked. Otherwise they would wait, and lose an attempt.

@@ -303,6 +303,21 @@ class LockedPartition:
         if changes := merge_acknowledgements({job.record.offset: SOFTENED for job in jobs}):
             await self.share.acknowledge(self.member_id, self._limits, changes, self.leader_epoch)
 
+    @property
+    def may_have_expired_locks(self) -> bool:
+        """Whether acknowledgements have failed, or the lock of the oldest job is overdue."""
+        if self._unacknowledged and self._send_error is not None:
+            return True
+        oldest_job = next(iter(self.jobs.values()), None)
+        return oldest_job is not None and oldest_job.is_overdue()
+
+    async def renew_before_read(self) -> None:
+        """Renew all locks, also of finished jobs that are not acknowledged yet. Raises KafkaError."""
+        if self.jobs:
+            await self.renew()
+        if renewals := merge_acknowledgements(dict.fromkeys(self._unacknowledged, RENEWED)):
+            await self.share.acknowledge(self.member_id, self._limits, renewals, self.leader_epoch)
+
     async def renew_before_start(self, job: LockedJob) -> None:
         """Renew the overdue lock of a job, and return when the job may start, or is lost.
 

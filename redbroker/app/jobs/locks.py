@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from redbroker.client.clock import Clock
     from redbroker.client.types import ConsumerRecord
     from redbroker.engine.interface import ClientEngine
+    from redbroker.engine.metadata.topic import Topic
     from redbroker.engine.shares.shares import ShareLimits
     from redbroker.jobs.store import Share
 
@@ -143,6 +144,23 @@ class JobLocks:
         A read that came first would find them expired. Their jobs would lose an attempt, or become dead letters.
         """
         return any(partition.is_catching_up for partition in self.partitions)
+
+    async def renew_before_read(self, partitions: Iterable[tuple[Topic, int]]) -> dict[int, KafkaError]:
+        """Renew the locks that may have expired in partitions of one topic. Return the errors by partition."""
+        errors: dict[int, KafkaError] = {}
+
+        async def renew(partition: int, locked_partition: LockedPartition) -> None:
+            try:
+                await locked_partition.renew_before_read()
+            except KafkaError as error:
+                errors[partition] = error
+
+        renewals = []
+        for topic, partition in partitions:
+            by_epoch = self._partitions.get((topic.hex, partition), {})
+            renewals += [renew(partition, locked) for locked in by_epoch.values() if locked.may_have_expired_locks]
+        await asyncio.gather(*renewals)
+        return errors
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:

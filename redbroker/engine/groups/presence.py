@@ -122,7 +122,11 @@ class Presence:
         for gone_id in gone_ids:
             await self._expire_locks(group, gone_id)
             await self._run("forget", group, member_id=gone_id)
-            log.info("Group %r: the process of member %s is gone, so others continue its work.", group, gone_id)
+            log.info(
+                "Group %r: member %s is disconnected. Others continue its work, except for jobs that keep their lock.",
+                group,
+                gone_id,
+            )
 
     async def _expire_locks(self, group: str, member_id: str) -> None:
         """End the locks of a member in all partitions, if its group is a share group."""
