@@ -128,7 +128,7 @@ def test_a_waiting_key_is_shown_and_given_up(teams: Teams, scheme: str, monkeypa
         for text in (description, commands.out("trace kim")):
             assert r"ConnectionError: <b>[red]\x1b no tax, password=***" in text
         wait_until(lambda: "2 keys failing" in commands.out("services"), WAIT_S)
-        assert f"Group {name} has 2 waiting keys" in teams.redis("doctor").out
+        wait_until(lambda: f"Group {name} has 2 waiting keys" in teams.redis("doctor").out, WAIT_S)
 
         for wrong_position in (f"{name}:0:1", f"{name}:0:2", f"{name}:7:0"):
             assert "lists no key" in commands.error(f"group give-up {name} {wrong_position} --yes")
