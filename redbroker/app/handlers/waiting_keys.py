@@ -44,9 +44,10 @@ class Wait:
 
 @dataclass(slots=True)
 class Streak:
-    """How many records have begun to wait for their turn since one was done."""
+    """How many records have begun to wait for their turn since one was done, and when the last such series began."""
 
     count: int = 0
+    since_ms: int = 0
 
 
 class WaitingKeys:
@@ -170,7 +171,8 @@ class WaitingKeys:
         """Let a suspect run again. If an outage has explained its failure, it `is_cleared`, and runs in its order."""
         if key not in self._suspects or key in self._backlog.running_keys:
             return
-        if is_cleared:
+        # A key that had failed before the last series of failures may have its own fault, so it shares its time.
+        if is_cleared and self.waits[key].since_ms >= self._shared_streak.since_ms:
             self._clear(key)
             self._backlog.let_go(key)
             self._cancel_untried_probes()
@@ -226,6 +228,8 @@ class WaitingKeys:
             self._rounds_in_order -= 1
         if item.record.key is not None and duration_ms >= QUIET_S * 1000:  # its timeouts would hold up other keys
             self._rounds_in_order = 0
+        if key not in self._suspects and not self._shared_streak.count:
+            self._shared_streak.since_ms = self.waits[key].since_ms
         if key not in self._running_probes:
             self._streak.count += 1
             self._shared_streak.count += 1
@@ -249,6 +253,8 @@ class WaitingKeys:
         self._has_rechecked = False
         self.probe(next(iter(self._suspects)))
         self.probe(next(iter(self._rotation)))
+        if not self._shared_streak.count:  # calls succeed, so the newest suspect may only have met a short outage
+            self.probe(next(reversed(self._suspects)))
         ready = self._backlog.ready
         if self.is_throttled and ready:
             self.probe(ready[0].key)
