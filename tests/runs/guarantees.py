@@ -56,7 +56,7 @@ GUARANTEES = (
     "tests/app/outbox/test_reader.py",
     "tests/app/outbox/test_relay.py",
     "tests/app/outbox/test_user_transactions.py",
-    "tests/app/outbox/test_wakeups.py",
+    "tests/app/outbox/timing/test_wakeups.py",
     # the inbox
     "tests/app/outbox/test_handler_transaction.py",
     "tests/app/outbox/test_inbox.py",

@@ -14,12 +14,12 @@ from redbroker.app.outbox.database_probe import add_database
 from redbroker.app.outbox.event_checks import EventChecks
 from redbroker.app.outbox.events import Event, make_job_event, make_record_event
 from redbroker.app.outbox.marks import add_marks
-from redbroker.app.outbox.relay import OutboxUsage, Relay
+from redbroker.app.outbox.relay import OutboxUsage, Relay, parse_poll
 from redbroker.app.outbox.relay_watch import RelayWatch
 from redbroker.app.outbox.tenant_tables import Table
+from redbroker.app.outbox.timing.wakeups import WAKE_RELAY, can_notify
 from redbroker.app.outbox.uncommitted import get_session, listen_to_sessions, watch_session
 from redbroker.app.outbox.unsent_jobs import UnsentJobs
-from redbroker.app.outbox.wakeups import WAKE_RELAY, can_notify
 from redbroker.base.durations import Duration, to_ms
 from redbroker.settings.config import SettingsError
 
@@ -55,7 +55,7 @@ class Outbox:
         acks = declared.config.acks
         if acks in (0, 1):
             raise SettingsError(f"With acks={acks}, the outbox would delete events that can be lost. Fix: remove acks.")
-        poll_ms = None if poll is None else to_ms("poll", poll, min_ms=1)
+        poll_ms = parse_poll(poll)
         lock_ms = to_ms("lock", lock, min_ms=1_000)
         self._declared = declared
         self._database = Database(database)

@@ -57,6 +57,8 @@ class RowReader:
         self._reached_end_s = -math.inf  # when a read has last passed the whole table
         self._newest: Rows | None = None  # the newest row before that read; None if more rows are expected
         self._expects_old_rows = False
+        self.is_at_end = False
+        """Whether the last read has returned all rows that it could send."""
 
     def expect_rows(self) -> None:
         """Note that there may be rows to send, even if the newest row is the same: commits can be late."""
@@ -90,7 +92,8 @@ class RowReader:
         except Exception:
             self.expect_rows()
             raise
-        if len(rows) < ROWS_MAX and sum(row.size for row in rows) < BYTES_MAX:
+        self.is_at_end = len(rows) < ROWS_MAX and sum(row.size for row in rows) < BYTES_MAX
+        if self.is_at_end:
             self._reached_end_s = time.monotonic()
         else:
             self.expect_rows()

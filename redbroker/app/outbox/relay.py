@@ -6,7 +6,7 @@ ownership.py   which rows the relay may send
 lock.py        which of the relays sends
 reader.py      which rows are next
 dispatcher.py  the order of each key, and the limits of memory
-wakeups.py     when an idle relay reads again
+timing/        when the relay reads again
 handover.py    rows that only another process can send
 backlog.py     what waits in the table
 """
@@ -29,8 +29,10 @@ from redbroker.app.outbox.handover import send_undeclared_rows
 from redbroker.app.outbox.lock import RelayLock
 from redbroker.app.outbox.ownership import Ownership
 from redbroker.app.outbox.reader import DUE, RowReader, read_rows
-from redbroker.app.outbox.wakeups import Wakeups
+from redbroker.app.outbox.timing.pace import Pace
+from redbroker.app.outbox.timing.wakeups import Wakeups
 from redbroker.base.background import TaskSet
+from redbroker.base.durations import Duration, to_ms
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.progress import DueStep
 from redbroker.base.timeouts import timeout
@@ -53,6 +55,13 @@ LAST_SENDS_S = 2.0
 """The part of `DRAIN_S` in which a stop waits for sends. The rest is for deleting their rows."""
 COUNTED_PER_S = 50_000
 """A larger backlog is counted less often."""
+
+
+def parse_poll(poll: Duration | None) -> int | Literal["auto"] | None:
+    """Return the argument `poll` of `app.outbox`, with a duration in milliseconds."""
+    if poll == "auto":
+        return "auto"
+    return None if poll is None else to_ms("poll", poll, min_ms=1)
 
 
 class OutboxUsage:
@@ -80,7 +89,7 @@ class Relay(Runner):
         self,
         declared: Declarations,
         database: Database,
-        poll_ms: int | None,
+        poll_ms: int | Literal["auto"] | None,
         lock_ms: int,
         usage: OutboxUsage,
         *,
@@ -91,7 +100,9 @@ class Relay(Runner):
         self._sql = Statements(database)
         self._usage = usage
         usage.has_relay = True
-        self._poll_s = (poll_ms or POLL_MS) / 1000
+        self._poll_s = (poll_ms if isinstance(poll_ms, int) else POLL_MS) / 1000
+        self._may_gather = poll_ms == "auto"
+        self._pace = Pace()
         self._may_sleep = poll_ms is None
         self._ownership = Ownership(declared.sender, self._sql, strict=strict)
         self._lock = RelayLock(declared.sender, self._sql, self._ownership, lock_ms)
@@ -240,12 +251,19 @@ class Relay(Runner):
         if self._dispatcher.is_at_limit:
             self._wakeups.stay_awake()  # no notification announces the rows that were left out
         if has_sent:
-            return 0
+            return await self._end_round()
         if self._dispatcher.is_busy:  # each poll slows the busy keys down
             await self._wakeups.wait(max(self._poll_s, ROUND_S), sleep_s=DELETE_S)
         else:
             await self._wakeups.wait(self._poll_s, sleep_s=LOOK_S if self._backlog.failed else None)
         return 0
+
+    async def _end_round(self) -> float:
+        """Return the seconds for which further rows should gather. The rows that are sent do not wait with them."""
+        if not (self._may_gather and self._reader.is_at_end and self._pace.compute_delay_s()):
+            return 0
+        await self._release_done_keys()
+        return self._pace.compute_delay_s()
 
     async def _retry_due_rows(self) -> None:
         """Every `LOOK_S`, send the failed rows that are due."""
@@ -270,8 +288,10 @@ class Relay(Runner):
         if self._reader.is_too_soon(waiting_count):
             self._wakeups.stay_awake()
             return False
+        began_s = time.monotonic()
         rows = await self._reader.read_new(self._dispatcher.list_skipped(), waiting_count)
         if rows:
+            self._pace.note_read(began_s, len(rows))
             self._wakeups.stay_awake(has_new_rows=True)
             await self._dispatcher.send(rows, ROUND_S)
         return bool(rows)

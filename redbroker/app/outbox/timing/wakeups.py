@@ -18,7 +18,7 @@ from collections.abc import Callable
 from importlib import import_module
 
 from redbroker.app.outbox.database import Database, Statements, describe_error
-from redbroker.app.outbox.listener import Listener, open_listener
+from redbroker.app.outbox.timing.listener import Listener, open_listener
 from redbroker.base.timeouts import timeout
 
 log = logging.getLogger("redbroker.app.outbox.relay")

@@ -13,8 +13,9 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 
 from redbroker import RedBroker
-from redbroker.app.outbox import outbox, reader, relay, wakeups
-from redbroker.app.outbox.listener import LibpqListener
+from redbroker.app.outbox import outbox, reader, relay
+from redbroker.app.outbox.timing import wakeups
+from redbroker.app.outbox.timing.listener import LibpqListener
 from tests.support.apps import host_of
 from tests.support.outbox_service import METADATA, column
 from tests.support.postgres import Postgres

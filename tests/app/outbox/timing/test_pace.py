@@ -1,0 +1,46 @@
+"""Many events share the rounds of the relay. Few events, and a backlog, do not wait for that."""
+
+import asyncio
+
+import pytest
+
+from redbroker.app.outbox import dispatcher, reader
+from redbroker.app.outbox.timing import pace
+from tests.app.outbox.virtual_table import VirtualTable
+
+pytestmark = pytest.mark.virtual_time
+
+
+@pytest.mark.parametrize(("poll", "rate", "late_s"), [("auto", 400, 0.12), ("auto", 80, 0.03), ("20ms", 400, 0.03)])
+async def test_rows_gather_only_at_a_high_rate(table: VirtualTable, poll: str, rate: int, late_s: float) -> None:
+    service = table.build_service(poll=poll)
+    async with service.app:
+        await asyncio.sleep(0.5)
+        for number in range(0, 2 * rate, 4):
+            if number == rate:
+                table.statements.clear()
+            assert number - len(table.begun) <= rate * late_s
+            service.commit(table.engine, *(f"{key}:1" for key in range(number, number + 4)))
+            await asyncio.sleep(4 / rate)
+        assert (table.statements.count(dispatcher.DELETE) <= 11) == (late_s > 0.1)
+
+
+async def test_one_large_transaction_does_not_delay_the_next_event(table: VirtualTable) -> None:
+    async with table.build_service(poll="auto").app:
+        await asyncio.sleep(0.5)
+        table.commit("ann:1")
+        table.copy_last_row(400, has_new_keys=True)
+        await asyncio.sleep(0.03)
+        table.commit("bob:1")
+        await asyncio.sleep(0.03)
+        assert "bob:1" in table.begun
+
+
+async def test_a_backlog_is_read_without_delays(table: VirtualTable, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(pace, "MODEST_RATE", 0)
+    monkeypatch.setattr(pace, "GATHER_S_MAX", 3_600)
+    table.commit("ann:1")
+    table.copy_last_row(reader.ROWS_MAX, has_new_keys=True)
+    async with table.build_service(poll="auto").app:
+        await asyncio.sleep(1)
+        assert not table.list_waiting()
