@@ -22,7 +22,7 @@ from bench import harness, machine, page, report
 from bench.contenders import BASELINE, Contender, Copies, Dev, Earlier, EarlierWorker, Tansu, Voters, Worker
 from bench.distance import FarCelery, FarKafka, FarRedis, FarWorker
 from bench.kafka import KAFKA, Kafka
-from bench.libraries import QUEUES, Celery, Quix
+from bench.libraries import FASTSTREAM, QUEUES, Celery, Quix
 from bench.runs import FULL, QUICK, Workload
 from bench.workloads import WORKLOADS
 
@@ -56,7 +56,7 @@ def main(arguments: list[str]) -> int:
         )
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))  # this also stops the servers
     far = FarRedis(), FarWorker(), FarKafka(), FarCelery()
-    known = Tansu(), Worker(), Dev(), Copies(), Voters(), Kafka(), Quix(), Celery(), *QUEUES, *far
+    known = Tansu(), Worker(), Dev(), Copies(), Voters(), Kafka(), Quix(), Celery(), *QUEUES, FASTSTREAM, *far
     contenders = [each for each in known if each.available()]
     if options.contender:
         contenders = [c for c in contenders if c.name in options.contender]

@@ -37,7 +37,7 @@ class Celery(Worker):
 
 
 class QueueLibrary(Worker):
-    """Another job queue on Redis. `bench.clients.queues` has a module for it. Each gets hiredis and uvloop."""
+    """Another library for queues in Redis. `bench.clients` has a module for it. Each gets hiredis and uvloop."""
 
     def __init__(self, title: str, *packages: str) -> None:
         self.name = title.lower()
@@ -50,6 +50,7 @@ QUEUES = (
     QueueLibrary("Taskiq", "taskiq==0.13.0", "taskiq-redis==1.2.4"),
     QueueLibrary("SAQ", "saq==0.26.4", "typing-extensions==4.16.0"),
 )
+FASTSTREAM = QueueLibrary("FastStream", "faststream[redis]==0.7.8", "fast-depends==3.1.0", "pydantic==2.14.4")
 
 
 def application_of(contender: Contender, own: str) -> list[str]:

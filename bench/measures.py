@@ -110,6 +110,23 @@ ONE_SEND = (
     Measure("one_send_script_time", "a script that sends one job and ends", "ms", ratio_at_most=1.0, baseline="celery"),
     Measure("one_send_script_memory", "the peak memory of this script", "MB", 1, ratio_at_most=1.0, baseline="celery"),
 )
+TYPED_ROWS = {
+    ("rate", "async"): "a backlog, `async def`",
+    ("rate", "def"): "a backlog, `def`",
+    ("rate", "async_ordered"): "a backlog, `async def` with `keep_order`",
+    ("rate", "def_ordered"): "a backlog, `def` with `keep_order`",
+    ("p50", "async"): "a lone event, `async def`, p50",
+    ("p50", "def"): "a lone event, `def`, p50",
+}
+TYPED_MEASURES = {
+    "rate": partial(Measure, unit="events/s", ratio_at_least=2.0, baseline="faststream"),
+    "p50": partial(Measure, unit="ms", digits=2, ratio_at_most=1.0, baseline="faststream"),
+}
+TYPED = tuple(
+    TYPED_MEASURES[measure](f"typed_{storage}_{measure}_{kind}", prefix + title)
+    for storage, prefix in (("memory", ""), ("fsync", "with fsync: "))
+    for (measure, kind), title in TYPED_ROWS.items()
+)
 FLEET_SIZES = ("small", "large")
 FLEET_PROCESSES = {"elected": "the elected process", "sender": "each other sender", "pod": "a pod with 10 handlers"}
 FLEET_COSTS = {
@@ -155,6 +172,8 @@ ALL = (
     Measure("one_send_port_p50", "serial produce in turns, p50 (target: beside 0.9.0)", "ms", 3, earlier_at_most=0.8),
     Measure("distance_round_trip", "round trip between the processes", "ms", 2),
     *DISTANCE,
+    *TYPED,
+    Measure("typed_cluster_requests", "a lone event on a cluster with replicas", "requests"),
     Measure("produce_1k", "batched produce, 1 KiB, acks=all", RATE, kafka_at_least=1.2),
     Measure("produce_100", "batched produce, 100 B, acks=all", RATE, kafka_at_least=1.2),
     Measure("consume_1k", "consume, 1 KiB", RATE, kafka_at_least=1.2),

@@ -10,7 +10,7 @@ from bench.contenders import BASELINE
 from bench.fleet_tables import format_fleet_tables
 from bench.growth.rows import ROWS
 from bench.kafka import KAFKA
-from bench.libraries import QUEUES
+from bench.libraries import FASTSTREAM, QUEUES
 from bench.measures import (
     DISTANCE,
     FAR_CELERY,
@@ -20,6 +20,7 @@ from bench.measures import (
     MEASURES,
     ONE_SEND,
     QUEUE_RATES,
+    TYPED,
     Measure,
 )
 from bench.report import RESULTS, growth_rows, growth_table, number
@@ -78,6 +79,7 @@ OTHERS = {
     "jobs_own_process": "app: jobs in two child processes",
     "handler_batch_gain": "app: a batch handler, compared with a single one",
     "handler_after_kill": "app: `exactly_once` with `fast_recovery` after a kill, compared with the usual rate",
+    "typed_cluster_requests": "app: send a lone event, handle it with `to=` and commit, on a cluster with replicas",
     "avro_to_json": "app: Avro, compared with JSON",
     "remote_produce_100_ratio": "through a worker: produce, 100 B, compared with aiokafka",
     "remote_produce_1k_ratio": "through a worker: produce, 1 KiB, compared with aiokafka",
@@ -122,6 +124,14 @@ ONE_AFTER_ANOTHER = """\
 A web request sends one job, and waits until Redis has it. Here, one process sends one job after another to a Valkey of
 its own, over TCP. Celery and Dramatiq have only a synchronous call, which is also in the rows of `await send`.
 RedBroker's `await send` runs in uvloop, as under uvicorn."""
+BESIDE_FASTSTREAM = """\
+A handler gets a Pydantic model, and returns another one as its result. One process runs it, on one Valkey over TCP.
+Both libraries keep the order of each key, and acknowledge an event only after its result is stored. A lone event is
+timed in another process, from its send until its result is read. *With fsync* means `appendfsync always`.
+
+RedBroker has six partitions and default options. FastStream has one Redis stream with a consumer group, hiredis and
+uvloop, and logs nothing. It has nothing like `Retry(attempts=None, keep_order=True)`, so these rows have its usual
+handler."""
 SENDERS = ("valkey", "celery", "dramatiq")
 FAR_OTHERS = {FAR_KAFKA: "Kafka", FAR_CELERY: "Celery"}
 
@@ -157,7 +167,9 @@ def markdown() -> str:
     far = newest_distance(runs)
     queues = newest_queues(runs)
     sends = newest_sends(runs)
+    typed = newest_typed(runs)
     rows = [*sends.items(), *queues.items(), *kafka.items(), *far.items(), *others.items(), *growth.items()]
+    rows += typed.items()
     return "\n".join(
         [
             "| measure | Apache Kafka | RedBroker | better by | Kafka's CPU time ÷ RedBroker's |",
@@ -173,6 +185,7 @@ def markdown() -> str:
             "",
             *sends_section(sends),
             *queues_section(queues),
+            *typed_section(typed),
             *growth_section({name: growth[name].contenders for name in ROWS if name in growth}),
             "## Machines",
             "",
@@ -255,6 +268,27 @@ def queues_section(results: dict[str, Newest]) -> list[str]:
     return ["## Beside other job queues", "", BESIDE_QUEUES, "", *lines, ""]
 
 
+def newest_typed(runs: list[Run]) -> dict[str, Newest]:
+    """The newest rows that have RedBroker and FastStream."""
+    try:
+        return {what.name: newest(runs, what.name, "valkey", FASTSTREAM.name) for what in TYPED}
+    except LookupError:
+        return {}
+
+
+def typed_section(results: dict[str, Newest]) -> list[str]:
+    """The lines about FastStream; none without results."""
+    if not results:
+        return []
+    lines = ["| measure | RedBroker | FastStream | better by |", "|---|--:|--:|--:|"]
+    for what in TYPED:
+        own = results[what.name].contenders["valkey"]
+        other = results[what.name].contenders[FASTSTREAM.name]
+        cells = [what.title, value(what, own), value(what, other), times(better(what, own["ratio"]))]
+        lines.append(f"| {' | '.join(cells)} |")
+    return ["## Beside FastStream", "", BESIDE_FASTSTREAM, "", *lines, ""]
+
+
 def growth_section(results: dict[str, Any]) -> list[str]:
     """The lines about growth; none without results."""
     return ["## Growth", "", GROWTH, "", growth_table(results), ""] if results else []
@@ -310,6 +344,7 @@ def times(ratio: float) -> str:
 def machines(rows: list[tuple[str, Newest]]) -> list[str]:
     """A row for each day and machine, with the measures and the versions."""
     titles = dict.fromkeys(BESIDE_KAFKA, "beside Kafka") | OTHERS | dict.fromkeys(ROWS, "growth")
+    titles |= {what.name: "FastStream" for what in TYPED}
     titles |= {what.name: "other job queues" for what in QUEUE_RATES}
     titles |= {what.name: "one send" for what in ONE_SEND}
     found = dict[tuple[str, str], set[str]]()

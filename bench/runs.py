@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
+import select
 import subprocess
 import sys
-from collections.abc import Callable, Generator, Sequence
+import tempfile
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -70,6 +73,32 @@ def run_client(
     after = running.cpu()
     servers = {role: (after[role] - before[role]) / answer["served"] * 1e6 for role in after}
     return answer, {"client": answer["cpu_us"], **servers}
+
+
+@contextlib.contextmanager
+def run_in_turns(command: list[str], environment: Mapping[str, str]) -> Iterator[Callable[[str], str]]:
+    """Run a client that replies to each line with a line. Yields a function that asks it, or raises ClientError."""
+    pipe = subprocess.PIPE
+    variables = build_environment(environment)
+    with (
+        tempfile.TemporaryFile("w+") as errors,
+        subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=errors, text=True, env=variables) as process,
+    ):
+
+        def ask(line: str) -> str:
+            assert process.stdout is not None
+            print(line, file=process.stdin, flush=True)
+            readable, _, _ = select.select([process.stdout], [], [], CLIENT_SECONDS_MAX)
+            reply = process.stdout.readline() if readable else ""
+            if not reply:
+                errors.seek(0)
+                raise ClientError(f"the client did not reply: {errors.read().strip()[-1500:]}")
+            return reply
+
+        try:
+            yield ask
+        finally:
+            process.kill()
 
 
 @dataclass(frozen=True)

@@ -1,12 +1,13 @@
 """The workloads. Each starts a contender without data, runs clients, and returns one `Sample` per measure."""
 
 from bench.growth.running import GROWTH
-from bench.workloads import beside_kafka, distance, fleet, one_send, queues, remote, sdk, secure, tiering, voters
+from bench.workloads import beside_kafka, distance, fleet, one_send, queues, remote, sdk, secure, tiering, typed, voters
 
 WORKLOADS = (
     *beside_kafka.ALL,
     *one_send.ALL,
     *distance.ALL,
+    *typed.ALL,
     *sdk.ALL,
     *queues.ALL,
     *remote.ALL,

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import select
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
@@ -14,7 +12,17 @@ from typing import NamedTuple
 from bench.contenders import EARLIER, SDK_CONTENDERS, Contender, valkey_over_tcp
 from bench.distance import delay_s, far_valkey
 from bench.libraries import Celery, QueueLibrary, python
-from bench.runs import CLIENT_SECONDS_MAX, ClientError, Sample, Samples, Sizes, Turns, Workload, run_client
+from bench.runs import (
+    CLIENT_SECONDS_MAX,
+    ClientError,
+    Sample,
+    Samples,
+    Sizes,
+    Turns,
+    Workload,
+    run_client,
+    run_in_turns,
+)
 from bench.servers import build_environment
 
 TURNS = 20
@@ -43,27 +51,8 @@ def build_command(contender: Contender, address: str, program: str = "redbroker"
 @contextlib.contextmanager
 def run_sender(command: list[str], environment: Mapping[str, str]) -> Iterator[Callable[[str, int], Turn]]:
     """Run a sender. Yields a function that lets it send some jobs of a kind, or raises ClientError."""
-    pipe = subprocess.PIPE
-    variables = build_environment(environment)
-    with (
-        tempfile.TemporaryFile("w+") as errors,
-        subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=errors, text=True, env=variables) as process,
-    ):
-
-        def take_turn(kind: str, count: int) -> Turn:
-            assert process.stdout is not None
-            print(kind, count, file=process.stdin, flush=True)
-            readable, _, _ = select.select([process.stdout], [], [], CLIENT_SECONDS_MAX)
-            reply = process.stdout.readline() if readable else ""
-            if not reply:
-                errors.seek(0)
-                raise ClientError(f"the sender did not reply: {errors.read().strip()[-1500:]}")
-            return Turn(*map(float, reply.split()))
-
-        try:
-            yield take_turn
-        finally:
-            process.kill()
+    with run_in_turns(command, environment) as ask:
+        yield lambda kind, count: Turn(*map(float, ask(f"{kind} {count}").split()))
 
 
 def send_in_turns(contender: Contender, url: str, prefix: str, count: int) -> Turns:

@@ -13,11 +13,13 @@ from bench.page import (
     newest_distance,
     newest_queues,
     newest_sends,
+    newest_typed,
     queues_section,
     sends_section,
+    typed_section,
 )
 from bench.runs import Sample
-from bench.workloads import distance, one_send, queues
+from bench.workloads import distance, one_send, queues, typed
 
 
 def test_the_page_has_the_newest_results() -> None:
@@ -48,6 +50,17 @@ def test_the_table_of_queues_says_how_many_times_faster_redbroker_is() -> None:
     lines = queues_section(newest_queues([{"measures": as_json(results)}]))
     assert "| measure | RedBroker | Dramatiq | Taskiq | SAQ |" in lines
     assert "| run jobs, 32 at once | 8/s | 2/s (**4.00**) | 4/s (**2.00**) | 16/s (0.50) |" in lines
+
+
+def test_beside_faststream_a_higher_rate_and_a_lower_latency_are_better() -> None:
+    results: Results = {}
+    values = {"valkey": 8.0, "faststream": 2.0}
+    for workload in typed.ALL:
+        samples = {name: dict.fromkeys(workload.measures, Sample(value)) for name, value in values.items()}
+        add_round(results, workload, samples)
+    lines = typed_section(newest_typed([{"measures": as_json(results)}]))
+    assert "| a backlog, `def` | 8/s | 2/s | **4.00** |" in lines
+    assert "| with fsync: a lone event, `def`, p50 | 8.00 ms | 2.00 ms | 0.25 |" in lines
 
 
 def test_the_table_of_one_send_compares_with_the_other_libraries_even_if_an_earlier_commit_has_run() -> None:

@@ -1,0 +1,72 @@
+"""The typed handlers with FastStream, on Redis Streams.
+
+In a consumer group, it handles one message after another, publishes the result, and then acknowledges the message.
+Its two log lines for each message are turned off.
+"""
+
+from __future__ import annotations
+
+import sys
+
+import uvloop
+from faststream import AckPolicy, FastStream
+from faststream.redis import RedisBroker, StreamSub
+from redis.asyncio import Redis
+
+from bench.clients.typed import HANDLERS, Invoice, Order, take_turns
+
+KINDS = ("async", "def")
+
+
+class Shop:
+    """The two streams of one kind of handler."""
+
+    def __init__(self, broker: RedisBroker, redis: Redis, kind: str) -> None:
+        self.broker = broker
+        self.redis = redis
+        self.orders = f"orders-{kind}"
+        self.invoices = f"invoices-{kind}"
+        self.messages = aiter(broker.subscriber(stream=StreamSub(self.invoices, last_id="0")))
+
+    async def send(self, order: Order) -> None:
+        await self.broker.publish(order, stream=self.orders)
+
+    async def send_all(self, orders: list[Order]) -> None:
+        async with self.redis.pipeline() as pipeline:
+            for order in orders:
+                await self.broker.publish(order, stream=self.orders, pipeline=pipeline)
+            await pipeline.execute()
+
+    async def receive(self) -> Invoice:
+        message = await anext(self.messages)
+        return Invoice.model_validate_json(message.body)
+
+    async def count_stored(self) -> int:
+        return await self.redis.xlen(self.invoices)
+
+
+async def serve(url: str) -> None:
+    """Run the handlers until SIGTERM."""
+    broker = RedisBroker(url, logger=None)
+    for kind in KINDS:
+        orders = StreamSub(f"orders-{kind}", group=kind, consumer="only", last_id="0")
+        subscriber = broker.subscriber(stream=orders, ack_policy=AckPolicy.NACK_ON_ERROR)
+        publisher = broker.publisher(stream=f"invoices-{kind}")
+        subscriber(publisher(HANDLERS[kind]))
+    await FastStream(broker).run()
+
+
+async def run_client(url: str, service_pid: int) -> None:
+    """Take turns until the input ends."""
+    async with RedisBroker(url, logger=None) as broker:
+        redis = await broker.connect()
+        shops = {kind: Shop(broker, redis, kind) for kind in KINDS}
+        await broker.start()
+        await take_turns(shops, service_pid)
+
+
+if __name__ == "__main__":
+    if sys.argv[1] == "service":
+        uvloop.run(serve(sys.argv[2]))
+    else:
+        uvloop.run(run_client(sys.argv[2], int(sys.argv[3])))
