@@ -17,12 +17,14 @@ from redbroker.app.calls.threads import Threads
 from redbroker.app.outbox.dialects import Rows as Rows
 from redbroker.app.outbox.dialects import check_dialect
 from redbroker.app.outbox.own_transactions import run_with_django, run_with_sqlalchemy
+from redbroker.app.outbox.sessions.connections import describe_database
 from redbroker.app.outbox.table_schema import TableSchema
 from redbroker.app.outbox.tenant_tables import TenantTables
 from redbroker.app.outbox.user_transactions import (
     call_in_async_transaction,
     check_django_transaction,
     check_sqlalchemy_transaction,
+    listen_to_transactions,
     unwrap_session,
 )
 from redbroker.base.timeouts import timeout
@@ -52,6 +54,12 @@ class Database:
         _check_source(source)
         self.schema = TableSchema(source)
         self.tenant_tables = TenantTables(self.schema)
+        if not self.is_django:
+            listen_to_transactions()
+
+    @functools.cached_property
+    def _description(self) -> str:
+        return describe_database(self.source.url)
 
     @property
     def dialect(self) -> str:
@@ -91,7 +99,7 @@ class Database:
             return call_in_async_transaction(db, functools.partial(self.call_in_transaction, strict=strict), function)
         if self.is_django:
             return function(check_django_transaction(db, self.source))
-        return function(check_sqlalchemy_transaction(db, self.source, strict=strict))
+        return function(check_sqlalchemy_transaction(db, self.source, self._description, strict=strict))
 
 
 class Statements:

@@ -48,6 +48,16 @@ def execute(db: Any, sql: str, arguments: Sequence[Any] = ()) -> Rows:
     return list(result.all()) if result.returns_rows else []
 
 
+def execute_insert(db: Any, sql: str, arguments: Sequence[Any]) -> bool:
+    """Run an INSERT as `execute` does, and return whether it has stored a row. That costs less than RETURNING."""
+    sql, arguments = _translate_for(db, sql, arguments)
+    if is_of_django(db):
+        with db.cursor() as cursor:
+            cursor.execute(sql, arguments)
+            return bool(cursor.rowcount)
+    return bool(db.exec_driver_sql(sql, [arguments]).rowcount)
+
+
 def execute_in_driver(db: Any, sql: str, arguments: Sequence[Any] = ()) -> Rows:
     """Run a statement on a cursor of the driver, and return its rows. Raises the errors of the driver.
 
@@ -58,6 +68,12 @@ def execute_in_driver(db: Any, sql: str, arguments: Sequence[Any] = ()) -> Rows:
     with contextlib.closing(driver_cursor) as cursor:
         cursor.execute(sql, arguments)
         return _fetch_rows(cursor)
+
+
+def fill_in_arguments(sql: str, arguments: Sequence[int | str]) -> str:
+    """Return a statement for PostgreSQL that contains its arguments. They must be numbers or hashes."""
+    assert all(str(argument).isalnum() for argument in arguments)
+    return _translate(sql, "postgresql", "format") % tuple(map(repr, arguments))
 
 
 def _fetch_rows(cursor: Any) -> Rows:

@@ -18,10 +18,17 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from redbroker.app.calls.handler import Handler, is_unstarted_work
 from redbroker.app.handlers.handler_inbox import SKIPPED
-from redbroker.app.outbox.dialects import is_of_django
+from redbroker.app.outbox.dialects import execute_insert, is_of_django
 from redbroker.app.outbox.open_transaction import end_session, get_connection, open_async_transaction, open_transaction
 from redbroker.app.outbox.sessions.turns import SessionTurns
-from redbroker.app.outbox.transaction_guard import mark_prevents_commit, remove_mark, set_mark, watch_transaction
+from redbroker.app.outbox.transaction_guard import (
+    begin_with_mark,
+    can_begin_with_mark,
+    mark_prevents_commit,
+    remove_mark,
+    set_mark,
+    watch_transaction,
+)
 from redbroker.app.outbox.transaction_sends import TransactionSends
 from redbroker.app.sending.app_loop import AROUND_BLOCKING_CALL
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
@@ -32,11 +39,14 @@ if TYPE_CHECKING:
     from redbroker.app.declarations.declarations import Declarations
     from redbroker.app.outbox.database import Database
 
+InsertRow = Callable[[Any, str, Any], bool]
+"""A function like `execute_insert`."""
+
 
 class InboxRows(Protocol):
     """The part of `Inbox` that writes its rows. Here, `db` is always synchronous."""
 
-    def _record_event(self, db: Any, event: Context, *, is_shared: bool) -> Any: ...
+    def _record_event(self, db: Any, event: Context, *, is_shared: bool, insert_row: InsertRow = ...) -> Any: ...
     def _forget_event(self, db: Any, event: Context) -> None: ...
 
 
@@ -99,12 +109,25 @@ class TransactionalHandler:
 
     def _begin(self, db: Any, context: Context) -> bool:
         """Return whether the event is new. If it is, mark the synchronous transaction `db`."""
-        if not self._inbox._record_event(db, context, is_shared=True):
-            return False
         connection = get_connection(db)
+        has_mark = False
+
+        def insert_row(row_connection: Any, sql: str, arguments: Any) -> bool:
+            nonlocal has_mark
+            # Without a shared schema, the application chooses the table. It may do so when a cursor is opened.
+            has_shared_schema = self._database.schema.load_layout(row_connection).shared_schema is not None
+            has_mark = has_shared_schema and can_begin_with_mark(row_connection)
+            run = begin_with_mark if has_mark else execute_insert
+            return run(row_connection, sql, arguments)
+
+        if not self._inbox._record_event(db, context, is_shared=True, insert_row=insert_row):
+            if has_mark:
+                remove_mark(connection)
+            return False
         if not mark_prevents_commit(connection):
             self._inbox._forget_event(connection, context)
-        set_mark(connection)
+        if not has_mark:
+            set_mark(connection)
         return True
 
     def _prepare_commit(self, db: Any, context: Context) -> None:
@@ -129,9 +152,9 @@ class TransactionalHandler:
                     " transaction. Fix: do the work in the function."
                 )
             _check_not_abandoned(outer_call)  # after a stop, a send would start the app again
-            _flush(db)
-            if call.has_open_sends() or self._has_result(result):
-                self._declared.sender.calls.run(lambda: self._finish_sends(call, context, result))
+            unsent_result = self._flush_and_add_result(db, sends, call, context, result)
+            if call.has_open_sends() or unsent_result is not None:
+                self._declared.sender.calls.run(lambda: self._finish_sends(call, context, unsent_result))
 
     async def _call_async(self, db: Any, value: Any, context: Any) -> None:
         """Call an async function, and insert all that it sends."""
@@ -144,8 +167,8 @@ class TransactionalHandler:
                 if is_unstarted_work(result):
                     result = await self._handler._await_result(result)
                 turns.check_no_overlap()  # else the flush would report only a consequence
-                await turns.run(_flush)
-                await self._finish_sends(call, context, result)
+                unsent_result = await turns.run(self._flush_and_add_result, sends, call, context, result)
+                await self._finish_sends(call, context, unsent_result)
         finally:
             await turns.wait_until_idle()  # one task of a handler can fail while another one still sends
         turns.check_no_overlap()
@@ -174,21 +197,25 @@ class TransactionalHandler:
                 CURRENT_CALL.reset(call_token)
                 AROUND_BLOCKING_CALL.reset(blocking_token)
 
-    def _has_result(self, result: Any) -> bool:
-        return self._to is not None and result is not None
+    def _flush_and_add_result(
+        self, db: Any, sends: TransactionSends, call: HandlerCall, context: Context, result: Any
+    ) -> Any:
+        """Flush the synchronous transaction `db`, and add the result for `to`. Return it if it must wait, else None."""
+        if not is_of_django(db):
+            db.flush()  # while the handler can still send: the application's events of a flush may do that
+        if self._to is None or result is None:
+            return None
+        if call.has_open_sends():  # they come first
+            return result
+        is_added = sends.add_result_at_once(get_connection(db), self._to, result, context.key)
+        return None if is_added else result
 
     async def _finish_sends(self, call: HandlerCall, context: Context, result: Any) -> None:
         """Run the sends that the function has not awaited, and then send its result to the topic `to`."""
         await call.finish()
-        if self._has_result(result):
+        if result is not None:
             assert self._to is not None
             await context.send(self._to, result, key=context.key)
-
-
-def _flush(db: Any) -> None:
-    """Flush a synchronous session while the handler can still send: the application's events of a flush may do that."""
-    if not is_of_django(db):
-        db.flush()
 
 
 def _check_not_abandoned(call: HandlerCall | None) -> None:

@@ -14,7 +14,8 @@ from redbroker.app.handlers.batch_context import BatchRecord
 from redbroker.app.jobs.job import Job
 from redbroker.app.outbox.database import AsyncTransaction, Database, Statements, describe_error
 from redbroker.app.outbox.database_probe import add_database
-from redbroker.app.outbox.handler_transaction import TransactionalHandler
+from redbroker.app.outbox.dialects import execute_insert
+from redbroker.app.outbox.handler_transaction import InsertRow, TransactionalHandler
 from redbroker.app.outbox.table_schema import ON_SHARED_INBOX
 from redbroker.app.outbox.transaction_sends import check_outbox
 from redbroker.app.retries import format_origin, parse_origin, read_rerun_id
@@ -32,7 +33,7 @@ log = logging.getLogger(__name__)
 
 ROWS_MAX = 5_000
 EXPIRE_S = 60.0
-INSERT = "INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?) ON CONFLICT DO NOTHING RETURNING id"
+INSERT = "INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?) ON CONFLICT DO NOTHING"
 INSERT_FOR_REPLAY = """INSERT INTO redbroker_inbox (id, expires_ms) VALUES (?, NOW_MS + ?), (?, NOW_MS + ?)
     ON CONFLICT DO NOTHING RETURNING id"""
 ROW_UNLESS_KNOWN = "SELECT ?, NOW_MS + ? WHERE NOT EXISTS (SELECT 1 FROM redbroker_inbox WHERE id IN ({ids}))"
@@ -102,11 +103,15 @@ class Inbox:
         handler = TransactionalHandler(function, self._declared, self._database, inbox=self, to=to)
         return handler.build_function()
 
-    def _record_event(self, db: Any, event: Context | BatchRecord | Job, *, is_shared: bool) -> Any:
+    def _record_event(
+        self, db: Any, event: Context | BatchRecord | Job, *, is_shared: bool, insert_row: InsertRow = execute_insert
+    ) -> Any:
         """Insert the row of an event. Return whether it is new, or a coroutine with that if `db` is async.
 
         Without `is_shared`, `search_path` chooses the table. That is right only after the user has chosen a tenant:
         until then, a connection from the pool has the tenant of its last transaction.
+
+        `insert_row` runs the statement in the usual case, in which the event has only one row.
         """
         identity = _identify(event, self._declared)
         row_id = self._make_row_id(identity)
@@ -121,12 +126,17 @@ class Inbox:
             arguments += [reserved_id, self._keep_ms]
         if earlier_ids:
             sql, arguments = _build_insert_unless_known(arguments, earlier_ids)
+        has_one_row = sql == INSERT
         if is_shared:
             sql += ON_SHARED_INBOX
         call = CURRENT_CALL.get()
 
-        def is_inserted(rows: list[Any]) -> bool:
-            is_new = {row_id, *reserved_ids} <= {inserted_id for (inserted_id,) in rows}
+        def insert(connection: Any) -> bool:
+            if has_one_row:
+                is_new = self._database.schema.run_with(insert_row, connection, sql, tuple(arguments))
+            else:
+                rows = self._database.schema.execute(connection, sql, tuple(arguments))
+                is_new = {row_id, *reserved_ids} <= {inserted_id for (inserted_id,) in rows}
             if not is_new:
                 self._count_skip(event, call, calls_is_new=not is_shared)
             elif isinstance(event, BatchRecord):
@@ -135,7 +145,7 @@ class Inbox:
 
         outbox = self._declared.outbox
         strict = outbox is not None and outbox._strict
-        return self._database.run_in_transaction(db, is_inserted, sql, *arguments, strict=strict)
+        return self._database.call_in_transaction(db, insert, strict=strict)
 
     def _forget_event(self, db: Any, event: Context) -> None:
         """Delete the row that makes an event known, in the synchronous transaction that has just recorded it."""

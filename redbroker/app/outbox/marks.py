@@ -44,10 +44,8 @@ class VisibleRows:
 
 def add_marks(event: Event, settings: Settings) -> Event:
     """Return the event with the marks of this process, which has these settings."""
-    details = json.loads(event.details)
-    details["storage"] = make_storage_mark(settings)
-    details["process"] = PROCESS
-    return event._replace(details=json.dumps(details))
+    details = event.details.removesuffix("}")  # parsing it again would slow each `add` down
+    return event._replace(details=f'{details}, "storage": "{make_storage_mark(settings)}", "process": "{PROCESS}"}}')
 
 
 def parse_storage_mark(event: Event) -> str:

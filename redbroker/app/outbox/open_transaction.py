@@ -13,6 +13,7 @@ from typing import Any
 
 from redbroker.app.outbox.database import Database
 from redbroker.app.outbox.dialects import is_of_django
+from redbroker.app.outbox.sqlalchemy_internals import call_before_commit
 
 log = logging.getLogger("redbroker.app.outbox.inbox")
 
@@ -101,8 +102,15 @@ def _keep_open(session: Any) -> Iterator[None]:
     Its `commit` would release the open savepoints. A closed session would forget the changes that it has not flushed,
     while all others commit.
     """
-    events = import_module("sqlalchemy.event")
-    events.listen(session.bind, "commit", _refuse_commit)
+    connection = session.bind
+    may_commit = False
+
+    def check_commit() -> None:
+        if not may_commit:
+            connection.invalidate()  # SQLAlchemy sends no rollback after a failed commit
+            raise RuntimeError(COMMITS_EARLY)
+
+    call_before_commit(connection, check_commit)
     session.commit = session.flush
     session.close = session.flush
     session.reset = session.flush
@@ -112,9 +120,4 @@ def _keep_open(session: Any) -> Iterator[None]:
         del session.commit
         del session.close
         del session.reset
-        events.remove(session.bind, "commit", _refuse_commit)
-
-
-def _refuse_commit(connection: Any) -> None:
-    connection.invalidate()  # SQLAlchemy sends no rollback after a failed commit
-    raise RuntimeError(COMMITS_EARLY)
+        may_commit = True

@@ -11,13 +11,14 @@ from redbroker.app.jobs.function import FunctionSender
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.database import AsyncTransaction, Database
 from redbroker.app.outbox.database_probe import add_database
+from redbroker.app.outbox.dialects import get_dialect
 from redbroker.app.outbox.event_checks import EventChecks
 from redbroker.app.outbox.events import Event, make_job_event, make_record_event
 from redbroker.app.outbox.marks import add_marks
 from redbroker.app.outbox.relay import OutboxUsage, Relay, parse_poll
 from redbroker.app.outbox.relay_watch import RelayWatch
 from redbroker.app.outbox.tenant_tables import Table
-from redbroker.app.outbox.timing.wakeups import WAKE_RELAY, can_notify
+from redbroker.app.outbox.timing.wakeups import WAKE_RELAY
 from redbroker.app.outbox.uncommitted import get_session, listen_to_sessions, watch_session
 from redbroker.app.outbox.unsent_jobs import UnsentJobs
 from redbroker.base.durations import Duration, to_ms
@@ -31,7 +32,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 P = ParamSpec("P")
 Later = Coroutine[Any, Any, str]
-INSERT = f"INSERT INTO redbroker_outbox ({', '.join(Event._fields)}, added_ms) VALUES (?, ?, ?, ?, ?, ?, NOW_MS)"
+INSERT = f"INSERT INTO redbroker_outbox ({', '.join(Event._fields)}, added_ms) SELECT ?, ?, ?, ?, ?, ?, NOW_MS"
 
 
 class DjangoTask(Protocol):
@@ -124,21 +125,25 @@ class Outbox:
 
     def _store(self, db: Any, event: Event) -> Any:
         """Insert the row of an event in the transaction `db`. Return its id, or a coroutine if `db` is async."""
-        self._usage.has_added = True
-        row = add_marks(event, self._declared.sender.app.connection.settings)
-        insert = f"{INSERT} {WAKE_RELAY}" if can_notify(self._database) else INSERT
         session = get_session(db)
         begins_transaction = session is not None and not session.in_transaction()
 
         def insert_row(connection: Any) -> str:
-            table = self._database.tenant_tables.insert(connection, insert, row)
-            self._check_relay(connection, table)
-            self._relay_watch.check_translated_schema(connection, table)
+            self._insert(connection, event)
             if session is not None:
                 watch_session(session, connection, event.topic, began_transaction=begins_transaction)
             return event.event_id
 
         return self._database.call_in_transaction(db, insert_row, strict=self._strict)
+
+    def _insert(self, connection: Any, event: Event) -> None:
+        """Insert the row of an event on a synchronous connection whose transaction has been checked."""
+        self._usage.has_added = True
+        row = add_marks(event, self._declared.sender.app.connection.settings)
+        insert = f"{INSERT} WHERE {WAKE_RELAY}" if get_dialect(connection) == "postgresql" else INSERT
+        table = self._database.tenant_tables.insert(connection, insert, row)
+        self._check_relay(connection, table)
+        self._relay_watch.check_translated_schema(connection, table)
 
     def _check_relay(self, connection: Any, table: Table) -> None:
         """Log a warning if no relay serves the table that has just got an event."""

@@ -1,9 +1,10 @@
-"""Reads the state of SQLAlchemy's sessions and connections that it does not publish."""
+"""Uses the parts of SQLAlchemy's sessions and connections that it does not publish."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import functools
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from typing import Any
 
@@ -53,3 +54,38 @@ def get_sqlite3_connection(connection: Any) -> Any:
     """Return the `sqlite3.Connection` of a connection to SQLite, also if aiosqlite wraps it."""
     driver = connection.connection.driver_connection
     return getattr(driver, "_conn", driver)
+
+
+def wrap_statements(connection: Any, wrapper: Callable[..., Any]) -> None:
+    """Run each statement of this `Connection` as `wrapper(run, *args, **kwargs)`. That does not return to the pool.
+
+    A listener could do the same, but adding one to each connection takes about as long as a statement.
+    """
+    connection._execute_context = functools.partial(wrapper, connection._execute_context)
+
+
+def call_before_commit(connection: Any, callback: Callable[[], None]) -> None:
+    """Call a function before the next commit of this `Connection`. See `wrap_statements` for why it is no listener.
+
+    If it raises, the connection does not commit, and the function is called again the next time.
+    """
+    if not isinstance(connection._commit_impl, _CommitWithCallbacks):
+        connection._commit_impl = _CommitWithCallbacks(connection._commit_impl)
+    connection._commit_impl.callbacks.append(callback)
+
+
+class _CommitWithCallbacks:
+    def __init__(self, commit: Callable[[], None]) -> None:
+        self._commit = commit
+        self.callbacks: list[Callable[[], None]] = []
+
+    def __call__(self) -> None:
+        for callback in self.callbacks:
+            callback()
+        self.callbacks.clear()
+        self._commit()
+
+
+def raise_as_own_error(connection: Any, error: BaseException, sql: str) -> None:
+    """Treat an error of the driver as if this `Connection` had run the statement: replace a broken one, and raise."""
+    connection._handle_dbapi_exception(error, sql, None, None, None)

@@ -11,13 +11,15 @@ import contextlib
 import contextvars
 import functools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from importlib import import_module
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
-from redbroker.app.outbox.dialects import Rows, execute, execute_in_driver, get_dialect, is_of_django
+from redbroker.app.outbox.dialects import Rows, execute, execute_in_driver, execute_insert, get_dialect, is_of_django
 from redbroker.client.config import warn_once
+
+T = TypeVar("T")
 
 LIST_SCHEMAS = """SELECT nspname, pg_table_is_visible(pg_class.oid) FROM pg_class
     JOIN pg_namespace ON pg_namespace.oid = relnamespace WHERE relname = 'redbroker_outbox'"""
@@ -69,12 +71,20 @@ class TableSchema:
 
     def execute(self, db: Any, sql: str, arguments: Sequence[Any]) -> Rows:
         """Run a statement in the open transaction of a connection, and return its rows."""
+        return self.run_with(execute, db, sql, arguments)
+
+    def execute_insert(self, db: Any, sql: str, arguments: Sequence[Any]) -> bool:
+        """Run an INSERT in the open transaction of a connection, and return whether it has stored a row."""
+        return self.run_with(execute_insert, db, sql, arguments)
+
+    def run_with(self, run: Callable[[Any, str, Any], T], db: Any, sql: str, arguments: Sequence[Any]) -> T:
+        """Add the schema to a statement, and pass it to a function with the parameters of `dialects.execute`."""
         tables = "inbox" if sql.endswith(ON_SHARED_INBOX) else self._tables
         if not names_table(sql, tables):
-            return execute(db, sql, arguments)
+            return run(db, sql, arguments)
         schema = self.load_layout(db).shared_schema
         try:
-            return execute(db, add_schema(sql, tables, schema), arguments)
+            return run(db, add_schema(sql, tables, schema), arguments)
         except Exception:
             self.forget_layout()  # a migration may have created or moved the tables
             raise

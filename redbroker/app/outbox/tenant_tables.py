@@ -10,7 +10,7 @@ import functools
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from redbroker.app.outbox.dialects import Rows, execute, execute_in_driver
+from redbroker.app.outbox.dialects import Rows, execute, execute_in_driver, execute_insert
 from redbroker.app.outbox.table_schema import NO_SCHEMAS, OUTBOX_TABLES, TableSchema, names_table
 
 SERVED_TABLES = """SELECT 1 FROM pg_class WHERE relname = 'redbroker_relay'
@@ -63,12 +63,13 @@ class TenantTables:
 
     def execute(self, db: Any, sql: str, arguments: Sequence[Any]) -> Rows:
         """Run a statement in the open transaction of a connection, and return its rows."""
-        if names_table(sql, OUTBOX_TABLES) and self._shared.load_layout(db).has_tenant_tables:
-            return self._execute_on(db, self._choose(db, is_hidden=False), sql, arguments)
+        has_choice = names_table(sql, OUTBOX_TABLES) and self._shared.load_layout(db).has_tenant_tables
+        if has_choice and self._choose(db, is_hidden=False).uses_found_table:
+            return execute(db, sql, arguments)
         return self._shared.execute(db, sql, arguments)
 
     def insert(self, db: Any, insert: str, values: Sequence[Any]) -> Table:
-        """Run an `INSERT … VALUES` of one event in the open transaction of a connection. Return the table that has it.
+        """Run the `INSERT … WHERE` of one event in the open transaction of a connection. Return the table that has it.
 
         The application sees only the INSERT, because its tests may count the queries of `add`. But a hook of it may
         set `search_path` just before that. So the INSERT checks the choice, and stores nothing if it was wrong.
@@ -78,14 +79,14 @@ class TenantTables:
             execute(db, insert, values)
             return Table(schema=None, is_shared=True)
         if not layout.has_tenant_tables:
-            if self._shared.execute(db, _add_condition(insert, FINDS_NO_OTHER_OUTBOX), values):
+            if self._shared.execute_insert(db, _add_condition(insert, FINDS_NO_OTHER_OUTBOX), values):
                 return Table(layout.shared_schema, is_shared=True)
             self._shared.forget_layout()  # the first tenant has got its tables
         choice = self._choose(db, is_hidden=True)
         checked_insert = _add_condition(insert, f"{FOUND_TABLE_ID} = ?")
-        if not self._execute_on(db, choice, checked_insert, (*values, choice.found_table_id)):
+        if not self._insert_into(db, choice, checked_insert, (*values, choice.found_table_id)):
             choice = self._choose(db, is_hidden=False)
-            self._execute_on(db, choice, insert, values)
+            self._insert_into(db, choice, insert, values)
         return choice.table
 
     def _choose(self, db: Any, *, is_hidden: bool) -> Choice:
@@ -97,10 +98,10 @@ class TenantTables:
         schema = found_schema if uses_found_table else shared_schema
         return Choice(Table(schema, is_shared=schema == shared_schema), found_table_id, uses_found_table)
 
-    def _execute_on(self, db: Any, choice: Choice, sql: str, arguments: Sequence[Any]) -> Rows:
+    def _insert_into(self, db: Any, choice: Choice, insert: str, values: Sequence[Any]) -> bool:
         if choice.uses_found_table:
-            return execute(db, sql, arguments)
-        return self._shared.execute(db, sql, arguments)
+            return execute_insert(db, insert, values)
+        return self._shared.execute_insert(db, insert, values)
 
 
 def _execute_hidden(db: Any, sql: str, arguments: Sequence[Any]) -> Rows:
@@ -116,7 +117,5 @@ def _execute_hidden(db: Any, sql: str, arguments: Sequence[Any]) -> Rows:
 
 @functools.cache
 def _add_condition(insert: str, condition: str) -> str:
-    """Return an INSERT that stores and returns a row only if the condition is true."""
-    statement, _, result = insert.partition(" RETURNING ")
-    target, _, values = statement.rstrip().removesuffix(")").partition(" VALUES (")
-    return f"{target} SELECT {values} WHERE {condition} RETURNING {result or 1}"
+    """Return an INSERT that stores its row only if this condition is true, too."""
+    return insert.replace(" WHERE ", f" WHERE ({condition}) AND ", 1)

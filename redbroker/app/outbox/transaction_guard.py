@@ -10,12 +10,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterator
-from importlib import import_module
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from redbroker.app.outbox.database import describe_error
-from redbroker.app.outbox.dialects import execute, get_dialect, is_of_django
+from redbroker.app.outbox.dialects import execute, fill_in_arguments, get_dialect, is_of_django
+from redbroker.app.outbox.libpq import IDLE, execute_in_libpq, find_psycopg, needs_plain_begin
+from redbroker.app.outbox.sqlalchemy_internals import raise_as_own_error, wrap_statements
 
 log = logging.getLogger("redbroker.app.outbox.inbox")
 
@@ -32,7 +33,6 @@ ENDED_EARLY = (
     " has committed stays, and another attempt repeats it. Fix: remove COMMIT and ROLLBACK from the handler. To undo a"
     " part of its work, use a savepoint."
 )
-PSYCOPG_IDLE = 0
 
 
 class EndedEarlyError(RuntimeError):
@@ -49,7 +49,22 @@ def mark_prevents_commit(connection: Any) -> bool:
 
 def set_mark(connection: Any) -> None:
     """Mark the transaction of a synchronous connection. It must have written already: sqlite3 begins it only then."""
-    execute(connection, SET_MARK[get_dialect(connection)])
+    _execute(connection, SET_MARK[get_dialect(connection)])
+
+
+def can_begin_with_mark(connection: Any) -> bool:
+    """Return whether `begin_with_mark` works. An application with hooks for statements may need them for the first."""
+    driver = find_psycopg(connection)
+    if driver is None or not needs_plain_begin(driver):
+        return False
+    if is_of_django(connection):
+        return not connection.execute_wrappers
+    return not (connection.dispatch.before_cursor_execute or connection.dialect.dispatch.do_execute)
+
+
+def begin_with_mark(connection: Any, insert: str, arguments: Sequence[int | str]) -> bool:
+    """Begin a transaction, set its mark and run an INSERT, in one round trip. Return whether it has stored a row."""
+    return bool(_execute(connection, f"BEGIN; {SET_MARK['postgresql']}; {fill_in_arguments(insert, arguments)}"))
 
 
 def remove_mark(connection: Any) -> None:
@@ -58,11 +73,34 @@ def remove_mark(connection: Any) -> None:
     Without the latter, PostgreSQL would take our commit for a rollback, and report nothing.
     """
     try:
-        execute(connection, REMOVE_MARK[get_dialect(connection)])
+        _execute(connection, REMOVE_MARK[get_dialect(connection)])
     except Exception as error:
         if MARK in describe_error(error):  # the database names what does not exist
             raise EndedEarlyError from error
         raise
+
+
+def _execute(connection: Any, sql: str) -> int | None:
+    """Run SQL in libpq if possible, and then return the number of changed rows. Raises the library's errors."""
+    driver = find_psycopg(connection) if _is_usable(connection) else None
+    if driver is None:
+        execute(connection, sql)
+        return None
+    if is_of_django(connection):
+        with connection.wrap_database_errors:
+            return execute_in_libpq(driver, sql)
+    try:
+        return execute_in_libpq(driver, sql)
+    except Exception as error:
+        raise_as_own_error(connection, error, sql)
+        raise
+
+
+def _is_usable(connection: Any) -> bool:
+    """Return whether Django or SQLAlchemy would accept a statement. If not, it must raise, because it cannot commit."""
+    if is_of_django(connection):
+        return not connection.needs_rollback
+    return bool(connection.in_transaction() and not connection.invalidated)
 
 
 @contextlib.contextmanager
@@ -71,41 +109,26 @@ def watch_transaction(connection: Any, handler_name: str) -> Iterator[None]:
 
     If the block raises after such an end, an error is logged. The failure alone could pass for an ordinary retry.
     """
+    is_watched = True
+
+    def check_and_run(run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if is_watched and _has_ended_in_driver(connection):
+            raise EndedEarlyError
+        return run(*args, **kwargs)
+
     try:
-        with _before_each_statement(connection, _check_not_ended):
+        if is_of_django(connection):
+            with connection.execute_wrapper(check_and_run):
+                yield
+        else:
+            wrap_statements(connection, check_and_run)
             yield
     except Exception as error:
         if isinstance(error, EndedEarlyError) or _has_ended_in_driver(connection):
             log.error("%s: %s", handler_name, ENDED_EARLY)
         raise
-
-
-@contextlib.contextmanager
-def _before_each_statement(connection: Any, check: Callable[[Any], None]) -> Iterator[None]:
-    """Within the block, call `check(connection)` before each statement that Django or SQLAlchemy runs on it."""
-
-    def check_and_run(run: Callable[..., Any], *arguments: Any) -> Any:
-        check(connection)
-        return run(*arguments)
-
-    def on_statement(*_: object) -> None:
-        check(connection)
-
-    if is_of_django(connection):
-        with connection.execute_wrapper(check_and_run):
-            yield
-        return
-    events = import_module("sqlalchemy.event")
-    events.listen(connection, "before_cursor_execute", on_statement)
-    try:
-        yield
     finally:
-        events.remove(connection, "before_cursor_execute", on_statement)
-
-
-def _check_not_ended(connection: Any) -> None:
-    if _has_ended_in_driver(connection):
-        raise EndedEarlyError
+        is_watched = False
 
 
 def _has_ended_in_driver(connection: Any) -> bool:
@@ -122,4 +145,4 @@ def _has_ended_in_driver(connection: Any) -> bool:
         return not driver.in_transaction
     if hasattr(driver, "is_in_transaction"):  # asyncpg
         return not driver.is_closed() and not driver.is_in_transaction()
-    return bool(driver.info.transaction_status == PSYCOPG_IDLE)
+    return bool(driver.info.transaction_status == IDLE)

@@ -17,6 +17,8 @@ from typing import TYPE_CHECKING, Any
 from redbroker.app.jobs.checked_options import check_waiting_job
 from redbroker.app.jobs.sent_job import SentJob
 from redbroker.app.outbox.events import Event, _make_event, make_job_event
+from redbroker.client.errors import ProducerRecord
+from redbroker.client.producer.validation import check_record, encode_record
 from redbroker.client.types import Sent
 
 if TYPE_CHECKING:
@@ -85,6 +87,21 @@ class TransactionSends:
             return SentJob(event.event_id)
         job: SentJob = self.sender.app.job(event.event_id)  # it also finds the row
         return job
+
+    def add_result_at_once(self, connection: Any, topic: str, value: Any, key: Any) -> bool:
+        """Insert the result of the handler on its synchronous connection, without a slow visit to the event loop.
+
+        Return False, and do nothing, if that may need Redis or a schema registry. Raises the errors of a send.
+        """
+        stored_topic = self.sender.engine.topics.get(topic)
+        if stored_topic is None or topic in self.sender.schemas:
+            return False
+        key, value = self.sender.to_bytes(topic, key, value)
+        key, value, _, nbytes = encode_record(topic, key, value, headers=(), encode_key=None, encode_value=None)
+        check_record(stored_topic, ProducerRecord(topic, value, key), nbytes, self.sender.clock.now_ms())
+        event = _make_event(secrets.token_hex(16), topic, key, value, headers=())
+        self._declared.outbox._insert(connection, event)
+        return True
 
     @contextlib.contextmanager
     def around_blocking_call(self) -> Iterator[None]:

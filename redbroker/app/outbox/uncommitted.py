@@ -15,7 +15,7 @@ from functools import cache
 from importlib import import_module
 from typing import Any
 
-from redbroker.app.outbox.sqlalchemy_internals import list_binds
+from redbroker.app.outbox.sqlalchemy_internals import call_before_commit, list_binds
 from redbroker.base.background import get_running_loop_or_none
 from redbroker.base.earlier_names import get_earlier_logger_name
 
@@ -46,7 +46,7 @@ class Watch:
             self._finalizer = weakref.finalize(session, self._warn)
             self._finalizer.atexit = False
         # Unlike the session's `before_commit`, this also follows an `add` from within the commit's flush.
-        import_module("sqlalchemy.event").listen(connection, "commit", lambda _: self.stop())
+        call_before_commit(connection, self.stop)
 
     def stop(self) -> None:
         """Log nothing from now on."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import inspect
 import weakref
 from collections.abc import Callable
@@ -11,9 +12,9 @@ from typing import Any
 
 from redbroker.app.outbox.sessions.connections import (
     check_database,
+    check_new_connection,
     choose_connection,
     commits_each_statement,
-    describe_database,
     watch_connections,
 )
 from redbroker.app.outbox.sqlalchemy_internals import (
@@ -22,21 +23,38 @@ from redbroker.app.outbox.sqlalchemy_internals import (
     is_in_outermost_savepoint,
 )
 
+UNAWAITED_CALLS = "_redbroker_unawaited_calls"
+"""An attribute that we add to a session or connection. A session may not be hashable, so it cannot be a key."""
+
 _held_transactions = weakref.WeakSet[Any]()
 """The transactions on SQLite that a savepoint of `_hold_transaction_open` keeps open."""
 
 
+@functools.cache
+def listen_to_transactions() -> None:
+    """Add the listeners of these checks, once for all sessions. Adding them to each session would be slow."""
+    events = import_module("sqlalchemy.event")
+    session_class = import_module("sqlalchemy.orm.session").Session
+    events.listen(session_class, "after_begin", check_new_connection)
+    events.listen(session_class, "before_commit", _refuse_commit_without_await)
+
+
 def check_django_transaction(db: Any, alias: str) -> Any:
-    """Return `db`. Raises unless it is Django's connection to this database, within a transaction."""
+    """Return the connection of `db`. Raises unless it is Django's connection to this database, within a transaction."""
     if getattr(db, "alias", None) != alias:
         raise TypeError(f"The first argument is wrong. Fix: pass django.db.connections[{alias!r}].")
+    django_db = import_module("django.db")
+    if db is django_db.connection:  # this proxy searches for the thread's connection again for each attribute
+        db = django_db.connections[alias]
     if db.get_autocommit():
         raise RuntimeError("No transaction is open. Fix: call this within `with transaction.atomic():`.")
     return db
 
 
-def check_sqlalchemy_transaction(db: Any, engine: Any, *, strict: bool) -> Any:
+def check_sqlalchemy_transaction(db: Any, engine: Any, database: str, *, strict: bool) -> Any:
     """Return the connection of a session or connection, in a transaction. Flush a session; begin one if needed.
+
+    `database` is what `describe_database` returns for the engine.
 
     Raises if `check_database` refuses it, or if it commits each statement by itself. If a session has
     two connections to that database, a warning is logged, or with `strict`, RuntimeError is raised.
@@ -48,7 +66,7 @@ def check_sqlalchemy_transaction(db: Any, engine: Any, *, strict: bool) -> Any:
             db.flush()
         session = db
         db = choose_connection(session, engine.url)
-        watch_connections(session, describe_database(engine.url), strict=strict)
+        watch_connections(session, database, strict=strict)
     if not hasattr(db, "exec_driver_sql"):
         raise TypeError("The first argument is wrong. Fix: pass your session or connection of SQLAlchemy.")
     check_database(db.engine.url, engine.url, strict=strict)
@@ -92,24 +110,30 @@ def _require_await_before_commit(db: Any, *function_and_arguments: Any) -> Any:
     If the user forgets to await the coroutine, the commit of `db` raises RuntimeError. Otherwise that commit would
     store the user's rows without their events. A listener for the commit checks this, until the coroutine begins.
     """
-    events = import_module("sqlalchemy.event")
     is_session = hasattr(db, "sync_session")
-    commit_event = (db.sync_session, "before_commit") if is_session else (db.sync_connection, "commit")
-
-    def refuse_commit(sync_db: Any) -> None:
-        if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
-            coroutine.close()
-            if not is_session:
-                sync_db.invalidate()  # SQLAlchemy sends no rollback after a failed commit
-            raise RuntimeError("A call of outbox.add or inbox.is_new has not run before the commit. Fix: await it.")
+    sync_db = db.sync_session if is_session else db.sync_connection
+    unawaited_calls = vars(sync_db).get(UNAWAITED_CALLS)
+    if unawaited_calls is None:
+        unawaited_calls = vars(sync_db)[UNAWAITED_CALLS] = set()
+        if not is_session:
+            import_module("sqlalchemy.event").listen(sync_db, "commit", _refuse_commit_without_await)
 
     async def run() -> Any:
-        events.remove(*commit_event, refuse_commit)
+        unawaited_calls.discard(coroutine)
         return await db.run_sync(*function_and_arguments)
 
-    events.listen(*commit_event, refuse_commit)
     coroutine = run()
+    unawaited_calls.add(coroutine)
     return coroutine
+
+
+def _refuse_commit_without_await(sync_db: Any) -> None:
+    for coroutine in vars(sync_db).get(UNAWAITED_CALLS, ()):
+        if inspect.getcoroutinestate(coroutine) == inspect.CORO_CREATED:
+            coroutine.close()
+            if hasattr(sync_db, "exec_driver_sql"):
+                sync_db.invalidate()  # SQLAlchemy sends no rollback after the failed commit of a connection
+            raise RuntimeError("A call of outbox.add or inbox.is_new has not run before the commit. Fix: await it.")
 
 
 def _guard_sqlite_savepoint(connection: Any) -> None:

@@ -609,3 +609,28 @@ def test_an_outbox_in_another_database_is_refused(engine: sa.Engine) -> None:
     app.outbox(sa.create_engine("sqlite:///unused.db"))
     with pytest.raises(ValueError, match="none in the inbox's database"):
         app.topic("orders").subscribe(group="g", inbox=app.inbox(engine), to="sent")(print)
+
+
+@pytest.mark.parametrize("driver", ["pysqlite", "aiosqlite"])
+async def test_a_result_that_its_topic_rejects_fails_the_record(database: Any, engine: sa.Engine) -> None:
+    """In the outbox, it would hold up its key."""
+    app = RedBroker()
+    orders = app.topic("orders", key=str, value=int, partitions=1)
+    invoices = app.topic("invoices", key=str, value=str, configs={"cleanup.policy": "compact"})
+    app.outbox(database)
+
+    def bill(size: int) -> str:
+        return "x" * size
+
+    async def bill_async(size: int) -> str:
+        return bill(size)
+
+    subscribe = orders.subscribe(group="g", inbox=app.inbox(database), to=invoices, dlq="dead")
+    subscribe(bill if database is engine else bill_async)
+    async with app.test() as t:
+        await t.send(orders, 20_000_000, key="ann")
+        await t.send(orders, 2)
+        await t.send(orders, 3, key="ann")
+        assert [error.code.name for _, error in t.failures] == ["MESSAGE_TOO_LARGE", "INVALID_RECORD"]
+        assert [(record.key, record.value) for record in await t.records(invoices)] == [("ann", "xxx")]
+    assert len(column(engine, "SELECT id FROM redbroker_inbox")) == 1

@@ -53,13 +53,17 @@ def check_database(url: Any, expected_url: Any, *, strict: bool) -> None:
     If only their queries differ, log a warning instead, unless `strict` is set. Two queries can lead to one database,
     as `?host=` does with a name and with an address.
     """
+    if _is_same_database(url, expected_url):
+        return
     actual = describe_database(url)
     expected = describe_database(expected_url)
-    if actual == expected:
-        return
     if strict or _describe_without_query(url) != _describe_without_query(expected_url):
         raise ValueError(f"The transaction is in the database {actual}, not in {expected}. Fix: use the same engine.")
     warn_once(OTHER_QUERY.format(actual=actual, expected=expected))
+
+
+def _is_same_database(url: Any, other_url: Any) -> bool:
+    return url is other_url or describe_database(url) == describe_database(other_url)  # even a URL's hash is slow
 
 
 def _describe_without_query(url: Any) -> str:
@@ -101,7 +105,7 @@ def choose_connection(session: Any, url: Any) -> Any:
         connection = session.connection(bind_arguments={"bind": candidates[0]})
         if not commits_each_statement(connection):
             return connection
-    return _choose_any_connection(session, describe_database(url))
+    return _choose_any_connection(session, url)
 
 
 def watch_connections(session: Any, database: str, *, strict: bool) -> None:
@@ -111,12 +115,10 @@ def watch_connections(session: Any, database: str, *, strict: bool) -> None:
         return
     strict_by_database = _watched_transactions.setdefault(session.get_transaction(), {})
     strict_by_database[database] = strict or strict_by_database.get(database, False)
-    events = import_module("sqlalchemy.event")
-    if _check_new_connection not in session.dispatch.after_begin:
-        events.listen(session, "after_begin", _check_new_connection)
 
 
-def _check_new_connection(session: Any, _transaction: Any, _connection: Any) -> None:
+def check_new_connection(session: Any, _transaction: Any, _connection: Any) -> None:
+    """Do the later part of `watch_connections`. It is a listener for `after_begin`."""
     for database, strict in _watched_transactions.get(session.get_transaction(), {}).items():
         if not _has_two_connections(session, database):
             continue
@@ -134,14 +136,17 @@ def _report(database: str, *, strict: bool) -> None:
 
 
 def _has_two_connections(session: Any, database: str) -> bool:
-    databases = [describe_database(connection.engine.url) for connection in list_connections(session)]
+    connections = list_connections(session)
+    if len(connections) < 2:
+        return False
+    databases = [describe_database(connection.engine.url) for connection in connections]
     return databases.count(database) > 1
 
 
 def _can_write(bind: Any, url: Any) -> bool:
     """Return whether an engine or connection may write to our tables. Another user may lack the permission."""
     bind_url = bind.engine.url
-    if describe_database(bind_url) != describe_database(url) or bind_url.username != url.username:
+    if not _is_same_database(bind_url, url) or bind_url.username != url.username:
         return False
     return not bind.get_execution_options().get("postgresql_readonly")
 
@@ -160,13 +165,13 @@ def _find_flush_bind(session: Any, url: Any) -> Any:
     return default_bind if default_bind is not None and _can_write(default_bind, url) else None
 
 
-def _choose_any_connection(session: Any, database: str) -> Any:
+def _choose_any_connection(session: Any, url: Any) -> Any:
     """Return the connection of the first bind with this database, beginning with the default, or else of any bind."""
     default_bind = _ask_for_bind(session)
     binds = [bind for bind in (default_bind, *list_connections(session), *list_binds(session)) if bind is not None]
     if not binds:
         return session.connection()
-    matching_binds = (bind for bind in binds if describe_database(bind.engine.url) == database)
+    matching_binds = (bind for bind in binds if _is_same_database(bind.engine.url, url))
     return session.connection(bind_arguments={"bind": next(matching_binds, binds[0])})
 
 

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from importlib import import_module
 from typing import Any
 
-from redbroker.app.outbox.sqlalchemy_internals import is_flushing
+from redbroker.app.outbox.sqlalchemy_internals import is_flushing, wrap_statements
 
 Changes = dict[tuple[int, str], list[Any]]
 """The keys are the `id` of an object and the name of an attribute."""
@@ -29,22 +28,17 @@ class SessionTurns:
         self._handler_task = asyncio.current_task()
         self._lock = asyncio.Lock()
         self._task_with_turn: asyncio.Task[Any] | None = None
-        self._changes_before_statement: Changes | None = None
         self._has_overlapped = False
-        events = import_module("sqlalchemy.event")
-        connection = session.sync_session.bind  # its listeners do not return to the pool
-        events.listen(connection, "before_cursor_execute", self._before_statement)
-        events.listen(connection, "after_cursor_execute", self._after_statement)
+        wrap_statements(session.sync_session.bind, self._run_statement)
 
-    async def run(self, function: Callable[..., Any], *arguments: Any) -> None:
+    async def run(self, function: Callable[..., Any], *arguments: Any) -> Any:
         """Call a function with the synchronous side of the session. Raises RuntimeError if others use it meanwhile."""
         async with self._lock:
             self._task_with_turn = asyncio.current_task()
             try:
-                await self._session.run_sync(function, *arguments)
+                return await self._session.run_sync(function, *arguments)
             finally:
                 self._task_with_turn = None
-                self._changes_before_statement = None
 
     async def wait_until_idle(self) -> None:
         """Wait until no function runs."""
@@ -56,19 +50,17 @@ class SessionTurns:
         if self._has_overlapped:
             raise RuntimeError(USED_DURING_SEND)
 
-    def _before_statement(self, *_: object) -> None:
+    def _run_statement(self, run: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        session = self._session.sync_session
         self._check_turn()
         # Listing the changes for each statement is slow. It is needless while the handler's own task is in the send.
         runs_beside_handler = self._task_with_turn not in (None, self._handler_task)
-        if runs_beside_handler and is_flushing(self._session.sync_session):
-            self._changes_before_statement = _list_changes(self._session.sync_session)
-
-    def _after_statement(self, *_: object) -> None:
+        changes_before = _list_changes(session) if runs_beside_handler and is_flushing(session) else None
+        result = run(*args, **kwargs)
         self._check_turn()  # the statement may have begun before the send
-        before = self._changes_before_statement
-        self._changes_before_statement = None
-        if before is not None and not _are_identical(before, _list_changes(self._session.sync_session)):
+        if changes_before is not None and not _are_identical(changes_before, _list_changes(session)):
             self._refuse()
+        return result
 
     def _check_turn(self) -> None:
         if self._task_with_turn not in (None, asyncio.current_task()):

@@ -35,9 +35,9 @@ DISTRUST_S = 300.0
 
 LOCK_CLASS = 0x52424F58  # "RBOX"
 TABLE_ID = "CAST(CAST(CAST('redbroker_outbox' AS regclass) AS oid) AS integer)"  # each schema can have such a table
-NOTIFY = f"CAST(pg_notify('redbroker_outbox_' || abs({TABLE_ID}), '') AS text)"
-WAKE_RELAY = f"RETURNING CASE WHEN NOT pg_try_advisory_xact_lock_shared({LOCK_CLASS}, {TABLE_ID}) THEN {NOTIFY} END"
-"""The end of an INSERT into the outbox."""
+NOTIFY = f"CAST(pg_notify(concat('redbroker_outbox_', abs({TABLE_ID})), '') AS text)"
+WAKE_RELAY = f"CASE WHEN pg_try_advisory_xact_lock_shared({LOCK_CLASS}, {TABLE_ID}) THEN true ELSE {NOTIFY} = '' END"
+"""A condition for an INSERT into the outbox, which is always true."""
 DESCRIBE = f"SELECT {TABLE_ID}, current_setting('max_prepared_transactions') <> '0'"
 
 

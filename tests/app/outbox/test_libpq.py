@@ -1,0 +1,106 @@
+"""What a handler with `inbox=` sends through libpq saves round trips, and has no other effect.
+
+The first event of an app looks for the tables in its transaction, so only later ones begin it through libpq.
+"""
+
+import sys
+from pathlib import Path
+from types import ModuleType
+from typing import Any
+
+import psycopg
+import pytest
+import sqlalchemy as sa
+
+from redbroker import Context, RedBroker
+from redbroker.app.outbox.libpq import find_psycopg
+from redbroker.app.outbox.transaction_guard import begin_with_mark, remove_mark
+from tests.support.outbox_service import column
+
+INSERT = sa.text("INSERT INTO invoices (number) VALUES (1)")
+INSERT_ROW = "INSERT INTO redbroker_inbox VALUES (?, ?)"
+
+
+def declare_app(engine: sa.Engine, work: Any) -> RedBroker:
+    app = RedBroker()
+
+    @app.topic("orders", partitions=1).subscribe(group="g", inbox=app.inbox(engine), dlq="dead")
+    def bill(order: bytes, ctx: Context) -> None:
+        work(ctx.db)
+
+    return app
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="psycopg traces only on Linux")
+async def test_the_inbox_costs_one_round_trip(engine: sa.Engine, tmp_path: Path) -> None:
+    """BEGIN, the handler's INSERT and COMMIT are needed anyway."""
+    async with declare_app(engine, lambda db: db.execute(INSERT)).test() as t:
+        await t.send("orders", b"")
+        with engine.connect() as db:
+            libpq = db.connection.driver_connection.pgconn
+        with (tmp_path / "trace").open("w") as trace:
+            libpq.trace(trace.fileno())
+            await t.send("orders", b"")
+            libpq.untrace()
+    assert (tmp_path / "trace").read_text().count("ReadyForQuery") == 3 + 1
+
+
+async def test_a_repeated_event_is_skipped(engine: sa.Engine) -> None:
+    async with declare_app(engine, lambda db: db.execute(INSERT)).test() as t:
+        for event_id in "abbac":
+            await t.send("orders", b"", headers={"outbox-id": f"orders/{event_id}"})
+        assert not t.failures
+    assert len(column(engine, "SELECT id FROM invoices")) == 3
+
+
+@pytest.mark.parametrize("way", ["option", "begin", "before_cursor_execute", "do_execute"])
+async def test_the_application_chooses_the_isolation_level(engine: sa.Engine, way: str) -> None:
+    """PostgreSQL accepts a level only before the first query."""
+    levels = []
+
+    def set_level(driver: Any) -> None:
+        if driver.info.transaction_status.name == "IDLE":
+            driver.execute("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+
+    hooks = {
+        "begin": lambda db: set_level(db.connection.driver_connection),
+        "before_cursor_execute": lambda _, cursor, *__: set_level(cursor.connection),
+        "do_execute": lambda cursor, *_: set_level(cursor.connection),
+    }
+    if way == "option":
+        engine = engine.execution_options(isolation_level="SERIALIZABLE")
+    else:
+        sa.event.listen(engine, way, hooks[way])
+    app = declare_app(engine, lambda db: levels.append(db.scalar(sa.text("SHOW transaction_isolation"))))
+    async with app.test() as t:
+        await t.send("orders", b"")
+        await t.send("orders", b"")
+    assert levels[1:] == ["serializable"]
+
+
+def test_an_error_is_that_of_sqlalchemy_and_keeps_the_connection(engine: sa.Engine) -> None:
+    with engine.begin() as db:
+        db.exec_driver_sql("DROP TABLE redbroker_inbox")
+    with pytest.raises(sa.exc.ProgrammingError) as raised, engine.begin() as db:
+        begin_with_mark(db, INSERT_ROW, ("a", 1))
+    assert isinstance(raised.value.orig, psycopg.errors.UndefinedTable)
+    assert not raised.value.connection_invalidated
+    assert column(engine, "SELECT 1") == [1]
+
+
+def test_a_lost_connection_is_replaced_and_names_its_cause(engine: sa.Engine) -> None:
+    with engine.connect() as db, db.begin() as transaction:
+        begin_with_mark(db, INSERT_ROW, ("a", 1))
+        column(engine, f"SELECT pg_terminate_backend({db.connection.driver_connection.info.backend_pid}, 30000)")
+        with pytest.raises(sa.exc.OperationalError, match="administrator command") as raised:
+            remove_mark(db)
+        transaction.rollback()
+    assert raised.value.connection_invalidated
+    assert column(engine, "SELECT id FROM redbroker_inbox") == []
+
+
+def test_green_threads_are_not_blocked(engine: sa.Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    with engine.connect() as db:
+        assert find_psycopg(db) is db.connection.driver_connection
+        monkeypatch.setitem(sys.modules, "gevent.monkey", ModuleType("gevent.monkey"))
+        assert find_psycopg(db) is None
