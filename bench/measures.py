@@ -127,6 +127,27 @@ TYPED = tuple(
     for storage, prefix in (("memory", ""), ("fsync", "with fsync: "))
     for (measure, kind), title in TYPED_ROWS.items()
 )
+SHOP_LIBRARIES = {"sqlalchemy": "SQLAlchemy", "asyncpg": "asyncpg", "django": "Django"}
+SHOP_ROWS = (
+    Measure("near_rate", "a backlog", "events/s"),
+    Measure("near_ratio", "a backlog, compared with the loop", "×", 2, at_least=0.7),
+    Measure("near_floor", "the loop itself in six threads or tasks, compared with one", "×", 2),
+    Measure("far_rate", "at 1 ms to PostgreSQL", "events/s"),
+    Measure("far_ratio", "at 1 ms, compared with the loop", "×", 2, at_least=2),
+    Measure("two_rate", "two processes", "events/s"),
+    Measure("fsync_rate", "with fsync", "events/s"),
+    Measure("fsync_ratio", "with fsync, compared with the loop", "×", 2),
+    Measure("idle_statements", "idle: statements in PostgreSQL", "statements/s", 1, at_most=10),
+    Measure("idle_cpu", "idle: CPU time", "% of a core", 1),
+    Measure("idle_cpu_floor", "idle: the same without an outbox", "% of a core", 1),
+    Measure("request_ratio", "requests with `outbox.add`, compared with a plain insert", "×", 2, at_least=0.9),
+    Measure("request_extra", "the time that this adds to a request", "ms", 2),
+)
+SHOP = tuple(
+    replace(row, name=f"shop_{row.name}_{library}", title=f"{title}: {row.title}")
+    for row in SHOP_ROWS
+    for library, title in SHOP_LIBRARIES.items()
+)
 FLEET_SIZES = ("small", "large")
 FLEET_PROCESSES = {"elected": "the elected process", "sender": "each other sender", "pod": "a pod with 10 handlers"}
 FLEET_COSTS = {
@@ -172,6 +193,7 @@ ALL = (
     Measure("one_send_port_p50", "serial produce in turns, p50 (target: beside 0.9.0)", "ms", 3, earlier_at_most=0.8),
     Measure("distance_round_trip", "round trip between the processes", "ms", 2),
     *DISTANCE,
+    *SHOP,
     *TYPED,
     Measure("typed_cluster_requests", "a lone event on a cluster with replicas", "requests"),
     Measure("produce_1k", "batched produce, 1 KiB, acks=all", RATE, kafka_at_least=1.2),

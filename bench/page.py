@@ -20,6 +20,9 @@ from bench.measures import (
     MEASURES,
     ONE_SEND,
     QUEUE_RATES,
+    SHOP,
+    SHOP_LIBRARIES,
+    SHOP_ROWS,
     TYPED,
     Measure,
 )
@@ -124,6 +127,14 @@ ONE_AFTER_ANOTHER = """\
 A web request sends one job, and waits until Redis has it. Here, one process sends one job after another to a Valkey of
 its own, over TCP. Celery and Dramatiq have only a synchronous call, which is also in the rows of `await send`.
 RedBroker's `await send` runs in uvloop, as under uvicorn."""
+WITH_A_DATABASE = """\
+The handler of [Take a service to production](../guides/production.md) stores an invoice and returns an event, with an
+inbox and an outbox. Its process has six partitions, and also runs the relay. *The loop* has only the same three
+inserts, one transaction after another, and no broker. SQLAlchemy and Django use psycopg.
+
+*With fsync*, Valkey has `appendfsync always`, and PostgreSQL its defaults; in the other rows, neither waits for its
+disk. A request is a call of FastAPI or Django without a socket or middleware. All processes share the cores.
+[Decision 52](decisions/0052-one-transaction.md) says where the time goes."""
 BESIDE_FASTSTREAM = """\
 A handler gets a Pydantic model, and returns another one as its result. One process runs it, on one Valkey over TCP.
 Both libraries keep the order of each key, and acknowledge an event only after its result is stored. A lone event is
@@ -168,14 +179,16 @@ def markdown() -> str:
     queues = newest_queues(runs)
     sends = newest_sends(runs)
     typed = newest_typed(runs)
+    shop = newest_shop(runs)
     rows = [*sends.items(), *queues.items(), *kafka.items(), *far.items(), *others.items(), *growth.items()]
-    rows += typed.items()
+    rows += [*typed.items(), *shop.items()]
     return "\n".join(
         [
             "| measure | Apache Kafka | RedBroker | better by | Kafka's CPU time ÷ RedBroker's |",
             "|---|--:|--:|--:|--:|",
             *(beside_kafka(name, found) for name, found in kafka.items()),
             "",
+            *shop_section(shop),
             *distance_section(far),
             "## The SDK, streams, queues and more",
             "",
@@ -194,6 +207,25 @@ def markdown() -> str:
             *machines(rows),
         ]
     )
+
+
+def newest_shop(runs: list[Run]) -> dict[str, Newest]:
+    """The newest rows about the service with a database."""
+    try:
+        return {what.name: newest(runs, what.name, "valkey") for what in SHOP}
+    except LookupError:
+        return {}
+
+
+def shop_section(results: dict[str, Newest]) -> list[str]:
+    """The lines about the service with a database; none without results."""
+    if not results:
+        return []
+    lines = [f"| measure | {' | '.join(SHOP_LIBRARIES.values())} |", "|---|--:|--:|--:|"]
+    for row in SHOP_ROWS:
+        values = [value(row, results[f"shop_{row.name}_{library}"].contenders["valkey"]) for library in SHOP_LIBRARIES]
+        lines.append(f"| {' | '.join([row.title, *values])} |")
+    return ["## A service with a database", "", WITH_A_DATABASE, "", *lines, ""]
 
 
 def newest_distance(runs: list[Run]) -> dict[str, Newest]:
@@ -344,6 +376,7 @@ def times(ratio: float) -> str:
 def machines(rows: list[tuple[str, Newest]]) -> list[str]:
     """A row for each day and machine, with the measures and the versions."""
     titles = dict.fromkeys(BESIDE_KAFKA, "beside Kafka") | OTHERS | dict.fromkeys(ROWS, "growth")
+    titles |= {what.name: "with a database" for what in SHOP}
     titles |= {what.name: "FastStream" for what in TYPED}
     titles |= {what.name: "other job queues" for what in QUEUE_RATES}
     titles |= {what.name: "one send" for what in ONE_SEND}

@@ -1,10 +1,24 @@
 """The workloads. Each starts a contender without data, runs clients, and returns one `Sample` per measure."""
 
 from bench.growth.running import GROWTH
-from bench.workloads import beside_kafka, distance, fleet, one_send, queues, remote, sdk, secure, tiering, typed, voters
+from bench.workloads import (
+    beside_kafka,
+    distance,
+    fleet,
+    one_send,
+    queues,
+    remote,
+    sdk,
+    secure,
+    shop,
+    tiering,
+    typed,
+    voters,
+)
 
 WORKLOADS = (
     *beside_kafka.ALL,
+    *shop.ALL,
     *one_send.ALL,
     *distance.ALL,
     *typed.ALL,
