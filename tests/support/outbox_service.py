@@ -47,9 +47,9 @@ async def main(storage: str, address: str, library: str, step: str, name: str, f
         if reached == step and (left := left - 1) == 0:
             os.kill(os.getpid(), signal.Signals[name])
 
-    async def run(self: Statements, sql: str, *arguments: Any, run: Any = Statements.run) -> Any:
+    async def run(self: Statements, sql: str, *arguments: Any, run: Any = Statements.run, **options: Any) -> Any:
         reach("sent" if sql == dispatcher.DELETE else "")
-        rows = await run(self, sql, *arguments)
+        rows = await run(self, sql, *arguments, **options)
         if sql == dispatcher.DELETE:
             reach("deleted")
         elif sql == reader.NEW and rows:

@@ -78,13 +78,13 @@ class Postgres:
         return f"postgresql+{driver}://postgres@127.0.0.1:{self.port}/{name}"
 
     @contextlib.contextmanager
-    def pgbouncer(self, program: str) -> Iterator[int]:
-        """The port of a PgBouncer that gives each transaction another connection."""
+    def pgbouncer(self, program: str, settings: str = "") -> Iterator[int]:
+        """The port of a PgBouncer that gives each transaction another connection, unless `settings` differ."""
         port = free_port()
         Path(self._folder, "pool.ini").write_text(
             f"[databases]\n* = host=127.0.0.1 port={self.port} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\n"
             f"listen_port = {port}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n"
-            "server_round_robin = 1\nserver_reset_query_always = 1\n"
+            "server_round_robin = 1\nserver_reset_query_always = 1\n" + settings
         )
         with self._running(port, signal.SIGKILL, program, "pool.ini"):
             yield port

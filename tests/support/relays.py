@@ -45,8 +45,8 @@ class RelayWatch:
         self.before_send: Callable[[Event], Awaitable[object]] = lambda _: asyncio.sleep(0)
         run_statement = Statements.run
 
-        async def run(statements: Statements, sql: str, *arguments: Any) -> Any:
-            rows = await run_statement(statements, sql, *arguments)
+        async def run(statements: Statements, sql: str, *arguments: Any, **options: Any) -> Any:
+            rows = await run_statement(statements, sql, *arguments, **options)
             self.statements.append(sql)
             return rows
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from redbroker.app.outbox.marks import VisibleRows
+from redbroker.app.outbox.reader import HAS_ROWS
 
 COUNT = "SELECT count(*), count(retry_ms), coalesce(NOW_MS - min(added_ms), 0), min(error) FROM redbroker_outbox"
 
@@ -24,5 +25,8 @@ class Backlog(NamedTuple):
 
 async def count_backlog(sql: VisibleRows) -> Backlog:
     """Read the whole table, and return what waits in it."""
-    [(waiting, failed, oldest_ms, error)] = await sql.run(COUNT)
+    rows = await sql.run(COUNT, only_if=HAS_ROWS)
+    if not rows:
+        return Backlog()
+    [(waiting, failed, oldest_ms, error)] = rows
     return Backlog(waiting=waiting, failed=failed, oldest_s=max(0, oldest_ms) / 1000, error=error)

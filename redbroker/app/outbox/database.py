@@ -9,14 +9,15 @@ import asyncio
 import contextlib
 import functools
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from importlib import import_module
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 
 from redbroker.app.calls.threads import Threads
 from redbroker.app.outbox.dialects import Rows as Rows
 from redbroker.app.outbox.dialects import check_dialect
-from redbroker.app.outbox.own_transactions import run_with_django, run_with_sqlalchemy
+from redbroker.app.outbox.own_transactions import call_or_discard, run_with_django, run_with_sqlalchemy
+from redbroker.app.outbox.prechecks import Prechecks
 from redbroker.app.outbox.sessions.connections import describe_database
 from redbroker.app.outbox.table_schema import TableSchema
 from redbroker.app.outbox.tenant_tables import TenantTables
@@ -29,6 +30,7 @@ from redbroker.app.outbox.user_transactions import (
 )
 from redbroker.base.timeouts import timeout
 
+T = TypeVar("T")
 STATEMENT_S = 30.0
 CLOSE_S = 1.0
 HANGING_MAX = 8
@@ -109,19 +111,33 @@ class Statements:
         self._database = database
         self._threads = Threads()
         self._lock = asyncio.Lock()
+        self._prechecks = Prechecks(database.schema)
 
-    async def run(self, sql: str, *arguments: Any) -> Rows:
-        """Run a statement, commit it, and return its rows. Raises the errors of the driver, or TimeoutError."""
-        rows: Rows
+    async def run(self, sql: str, *arguments: Any, only_if: str | None = None) -> Rows:
+        """Run a statement, commit it, and return its rows. Raises the errors of the driver, or TimeoutError.
+
+        If the SQL condition `only_if` is false, the statement may be skipped, and has no rows: see `prechecks`.
+        """
+        run_on = run_with_django if self._database.is_django else run_with_sqlalchemy
+
+        def run_statement(db: Any) -> Rows:
+            run = functools.partial(run_on, db, self._database.schema, sql, arguments)
+            return run() if only_if is None else self._prechecks.run_if(db, only_if, run)
+
+        return await self.call(run_statement)
+
+    async def call(self, function: Callable[[Any], T]) -> T:
+        """Call a function with a synchronous connection, which is discarded if it raises. Return its result."""
+        result: T
         async with self._lock, timeout(STATEMENT_S):
             if hasattr(self._database.source, "sync_engine"):  # an async engine of SQLAlchemy
                 async with self._database.source.connect() as db:
-                    rows = await db.run_sync(run_with_sqlalchemy, self._database.schema, sql, arguments)
+                    result = await db.run_sync(call_or_discard, function)
             elif self._threads.late_call_count >= HANGING_MAX:
                 raise TimeoutError(f"{HANGING_MAX} earlier statements still wait for the database")
             else:
-                rows = await self._threads.run(self._run_in_thread, sql, arguments)
-        return rows
+                result = await self._threads.run(self._call_in_thread, function)
+        return result
 
     async def close(self) -> None:
         """Close the connection of Django, if that is used, and end the threads."""
@@ -131,14 +147,12 @@ class Statements:
                     await self._threads.run(self._close_django)
         self._threads.close()
 
-    def _run_in_thread(self, sql: str, arguments: Sequence[Any]) -> Rows:
-        """Run a statement with a synchronous driver."""
+    def _call_in_thread(self, function: Callable[[Any], T]) -> T:
         source = self._database.source
         if self._database.is_django:
-            db = import_module("django.db").connections[source]
-            return run_with_django(db, self._database.schema, sql, arguments)
+            return call_or_discard(import_module("django.db").connections[source], function)
         with source.connect() as db:
-            return run_with_sqlalchemy(db, self._database.schema, sql, arguments)
+            return call_or_discard(db, function)
 
     def _close_django(self) -> None:
         db = import_module("django.db").connections[self._database.source]

@@ -22,6 +22,8 @@ ATTEMPT_S = 1.0
 LOCK = """INSERT INTO redbroker_relay (id, owner, until_ms) VALUES ('relay', ?, NOW_MS + ?)
     ON CONFLICT (id) DO UPDATE SET owner = excluded.owner, until_ms = excluded.until_ms
     WHERE redbroker_relay.owner = excluded.owner OR redbroker_relay.until_ms < NOW_MS - ? RETURNING id"""
+IS_FREE = "NOT EXISTS (SELECT 1 FROM redbroker_relay WHERE id = 'relay' AND owner <> '{owner}' AND until_ms >= NOW_MS)"
+"""Even a `LOCK` that fails locks the row, and so writes to the disk."""
 UNLOCK = "DELETE FROM redbroker_relay WHERE owner = ?"
 
 
@@ -64,7 +66,8 @@ class RelayLock:
             await self.release()
             return attempt_s
         away_s = 0.0 if self._away_since_s is None else time.monotonic() - self._away_since_s
-        is_ours = await self._sql.run(LOCK, self._owner, self._lock_ms, round(away_s * 1000))
+        only_if = IS_FREE.format(owner=self._owner) if self.is_held_by_other else None
+        is_ours = await self._sql.run(LOCK, self._owner, self._lock_ms, round(away_s * 1000), only_if=only_if)
         self.is_held_by_other = not is_ours
         self._held_until_s = began_s + lock_s if is_ours else -math.inf
         return lock_s / 4 if self.is_held else attempt_s

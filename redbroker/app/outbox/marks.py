@@ -34,12 +34,12 @@ class VisibleRows:
         self._sql = sql
         self._condition = condition
 
-    async def run(self, sql: str, *arguments: Any) -> Rows:
+    async def run(self, sql: str, *arguments: Any, only_if: str | None = None) -> Rows:
         """Run a statement as `Statements.run` does. It must not be a DELETE."""
         if self._condition is not None:
             subquery = f"(SELECT * FROM redbroker_outbox WHERE {self._condition}) AS visible"
             sql = sql.replace("FROM redbroker_outbox", f"FROM {subquery}")
-        return await self._sql.run(sql, *arguments)
+        return await self._sql.run(sql, *arguments, only_if=only_if)
 
 
 def add_marks(event: Event, settings: Settings) -> Event:
@@ -52,6 +52,11 @@ def parse_storage_mark(event: Event) -> str:
     """Return the mark of the storage with which an event was added, or `UNMARKED`."""
     mark: str = json.loads(event.details).get("storage", UNMARKED)
     return mark
+
+
+def lacks_marks(event: Event) -> bool:
+    """Return whether 0.8 has added an event. This also works if its details are damaged."""
+    return '"storage": ' not in event.details
 
 
 def make_storage_mark(settings: Settings) -> str:

@@ -9,45 +9,50 @@ so there the statement commits itself.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
 
-from redbroker.app.outbox.dialects import Rows, execute, execute_in_driver
+from redbroker.app.outbox.dialects import Rows, execute, execute_in_driver, is_of_django
 from redbroker.app.outbox.table_schema import TableSchema
 from redbroker.client.config import warn_once
 
+T = TypeVar("T")
 IDLE_MS = 5_000
 ISOLATION = "ISOLATION LEVEL READ COMMITTED"
 """At a stricter level, our statements would fail by conflicts, and make the application's transactions fail."""
 
 
+def call_or_discard(db: Any, function: Callable[[Any], T]) -> T:
+    """Return `function(db)`. If that raises, discard the connection, unless it has the transaction of a test."""
+    try:
+        return function(db)
+    except BaseException:
+        if not is_of_django(db):
+            db.invalidate()
+        elif not db.in_atomic_block:
+            if db.vendor == "postgresql" and db.connection is not None:
+                db.connection.close()  # `db.close` alone would return it to Django's pool, if there is one
+            db.close()
+        raise
+
+
 def run_with_sqlalchemy(db: Any, schema: TableSchema, sql: str, arguments: Sequence[Any]) -> Rows:
     """Run a statement on a synchronous connection from the engine's pool, commit it, and return its rows."""
-    try:
-        if db.dialect.name == "sqlite":
-            return _run_on_sqlite(db, sql, arguments)
-        return _run_on_postgresql(db, schema, sql, arguments)
-    except BaseException:
-        db.invalidate()
-        raise
+    if db.dialect.name == "sqlite":
+        return _run_on_sqlite(db, sql, arguments)
+    return _run_on_postgresql(db, schema, sql, arguments)
 
 
 def run_with_django(db: Any, schema: TableSchema, sql: str, arguments: Sequence[Any]) -> Rows:
     """Run a statement on this thread's connection, commit it, and return its rows. A test's transaction stays open."""
     if db.in_atomic_block:
         return schema.execute(db, sql, arguments)
-    try:
-        if not db.get_autocommit():
-            db.set_autocommit(True)
-        if db.vendor == "postgresql":
-            return _run_between_begin_and_commit(db, schema, sql, arguments)
-        _warn_of_deferred_transactions(db)
-        return execute(db, sql, arguments)
-    except BaseException:
-        if db.vendor == "postgresql" and db.connection is not None:
-            db.connection.close()  # `db.close` alone would return it to Django's pool, if there is one
-        db.close()
-        raise
+    if not db.get_autocommit():
+        db.set_autocommit(True)
+    if db.vendor == "postgresql":
+        return _run_between_begin_and_commit(db, schema, sql, arguments)
+    _warn_of_deferred_transactions(db)
+    return execute(db, sql, arguments)
 
 
 def _run_on_postgresql(db: Any, schema: TableSchema, sql: str, arguments: Sequence[Any]) -> Rows:

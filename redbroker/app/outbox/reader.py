@@ -32,6 +32,7 @@ FAILED_KEYS = "SELECT key_hash FROM redbroker_outbox WHERE retry_ms > 0"
 NEW = READ.format(which=f"retry_ms IS NULL AND key_hash NOT IN ({FAILED_KEYS})", order="id")
 DUE = READ.format(which="retry_ms <= NOW_MS", order="retry_ms, id")
 NEWEST = "SELECT event_id FROM redbroker_outbox ORDER BY id DESC LIMIT 1"
+HAS_ROWS = "(SELECT max(id) FROM redbroker_outbox) IS NOT NULL"  # EXISTS would pass all pages of deleted rows
 
 
 class Row(NamedTuple):
@@ -75,10 +76,11 @@ class RowReader:
             return False
         return time.monotonic() < self._reached_end_s + waiting_count / PASSED_PER_S
 
-    async def read_new(self, skipped: Skipped, waiting_count: int) -> list[Row]:
+    async def read_new(self, skipped: Skipped, waiting_count: int, *, is_idle: bool = False) -> list[Row]:
         """Return the oldest rows that have not failed, and do not wait behind a failed one.
 
-        A large table is not passed again while its newest row is the same, unless rows are expected.
+        A large table is not passed again while its newest row is the same, unless rows are expected. With `is_idle`,
+        the table is probably empty, which is cheaper to check first.
         """
         newest = None
         if waiting_count >= ROWS_MAX:
@@ -88,7 +90,7 @@ class RowReader:
         self._newest = newest
         self._expects_old_rows = False
         try:
-            rows = await read_rows(self._sql, NEW, skipped)
+            rows = await read_rows(self._sql, NEW, skipped, only_if=HAS_ROWS if is_idle else None)
         except Exception:
             self.expect_rows()
             raise
@@ -100,10 +102,12 @@ class RowReader:
         return rows
 
 
-async def read_rows(sql: VisibleRows, query: str, skipped: Skipped, *arguments: object) -> list[Row]:
+async def read_rows(
+    sql: VisibleRows, query: str, skipped: Skipped, *arguments: object, only_if: str | None = None
+) -> list[Row]:
     """Run a form of `READ`. It returns at most `ROWS_MAX` rows, and begins no further row after `BYTES_MAX`."""
     rows = []
-    for row_id, *columns in await sql.run(query, *skipped, *arguments):
+    for row_id, *columns in await sql.run(query, *skipped, *arguments, only_if=only_if):
         event = Event(*columns)
         size = len(event.key or b"") + len(event.value or b"") + len(event.details)
         rows.append(Row(row_id, event, size))

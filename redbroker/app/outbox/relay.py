@@ -80,6 +80,7 @@ class Relay(Runner):
     In `app.test()`, it needs no lock, and sends only while the test waits.
 
     With `poll_ms`, it reads an empty table at this interval. With None, it sleeps where the database can wake it.
+    With "auto", it does so only where a connection is spare, and it lets rows gather under load.
     """
 
     kind = "outbox"
@@ -103,16 +104,17 @@ class Relay(Runner):
         self._poll_s = (poll_ms if isinstance(poll_ms, int) else POLL_MS) / 1000
         self._may_gather = poll_ms == "auto"
         self._pace = Pace()
-        self._may_sleep = poll_ms is None
+        self._may_sleep = not isinstance(poll_ms, int)
         self._ownership = Ownership(declared.sender, self._sql, strict=strict)
         self._lock = RelayLock(declared.sender, self._sql, self._ownership, lock_ms)
         self._under_test = declared.sender.instance is not None and declared.sender.instance.under_test
+        self._waits_for_lock = False
         self._retried_s = -math.inf
         self._released_s = -math.inf
         self._logged_s: dict[Literal["database", "row"], float] = {}
         self._problems: dict[object, str] = {}  # the last error of each step that is failing, by its method
         self._reader = RowReader(self._ownership.rows)
-        self._wakeups = Wakeups(database, self._sql, lambda: self._may_send)
+        self._wakeups = Wakeups(database, self._sql, lambda: self._may_send, is_requested=poll_ms is None)
         self._dispatcher = Dispatcher(
             declared, self._sql, self._ownership, may_send=lambda: self._may_send, on_key_done=self._wakeups.wake
         )
@@ -180,7 +182,7 @@ class Relay(Runner):
         if self._under_test:
             return []
         loops = [
-            self._repeat(self._lock.take),
+            self._repeat(self._take_lock),
             self._send_until_stopped(),
             self._repeat(self._count_backlog),
             self._repeat(self._send_undeclared_rows),
@@ -219,6 +221,13 @@ class Relay(Runner):
                 async with timeout(delay_s):
                     await self._stopped.wait()
 
+    async def _take_lock(self) -> float:
+        """Take or renew the lock. Return the seconds until the next attempt."""
+        delay_s = await self._lock.take()
+        if self._waits_for_lock and self._may_send:
+            self._wakeups.wake()
+        return delay_s
+
     async def _count_backlog(self) -> float:
         """Count the rows that are not sent. Return the seconds until the next count.
 
@@ -244,9 +253,11 @@ class Relay(Runner):
         if self._wakeups.is_woken:
             self._reader.expect_rows()
         self._wakeups.begin_read()
+        began_s = time.monotonic()
         if self._dispatcher.needs_release or time.monotonic() - self._released_s >= DELETE_S:
             await self._release_done_keys()
         await self._retry_due_rows()
+        self._waits_for_lock = not self._may_send
         has_sent = await self._send_new_rows()
         if self._dispatcher.is_at_limit:
             self._wakeups.stay_awake()  # no notification announces the rows that were left out
@@ -254,8 +265,12 @@ class Relay(Runner):
             return await self._end_round()
         if self._dispatcher.is_busy:  # each poll slows the busy keys down
             await self._wakeups.wait(max(self._poll_s, ROUND_S), sleep_s=DELETE_S)
+        elif self._waits_for_lock:
+            await self._wakeups.wait(None, sleep_s=None)
         else:
-            await self._wakeups.wait(self._poll_s, sleep_s=LOOK_S if self._backlog.failed else None)
+            # The time of this poll counts, which makes up for the precheck of the one that finds a row.
+            spent_s = min(time.monotonic() - began_s, self._poll_s / 2) if self._may_sleep else 0
+            await self._wakeups.wait(self._poll_s - spent_s, sleep_s=LOOK_S if self._backlog.failed else None)
         return 0
 
     async def _end_round(self) -> float:
@@ -289,10 +304,11 @@ class Relay(Runner):
             self._wakeups.stay_awake()
             return False
         began_s = time.monotonic()
-        rows = await self._reader.read_new(self._dispatcher.list_skipped(), waiting_count)
+        is_idle = waiting_count <= 0 and not (self._backlog.failed or self._dispatcher.is_busy or self._pace.is_high)
+        rows = await self._reader.read_new(self._dispatcher.list_skipped(), waiting_count, is_idle=is_idle)
         if rows:
             self._pace.note_read(began_s, len(rows))
-            self._wakeups.stay_awake(has_new_rows=True)
+            self._wakeups.note_new_row(rows[0].event)
             await self._dispatcher.send(rows, ROUND_S)
         return bool(rows)
 

@@ -61,6 +61,11 @@ class TableSchema:
         self._layout = NO_SCHEMAS
         self._relay_context = contextvars.Context()
 
+    @property
+    def known_layout(self) -> Layout:
+        """The layout that `load_layout` remembers, or `NO_SCHEMAS`."""
+        return self._layout
+
     def use_current_context(self) -> None:
         """From now on, look for the shared schema with the context variables of the caller, which starts a relay.
 

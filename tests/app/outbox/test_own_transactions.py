@@ -12,6 +12,7 @@ import sqlalchemy as sa
 
 from redbroker.app.outbox import own_transactions
 from redbroker.app.outbox.database import Database, Statements
+from redbroker.app.outbox.reader import HAS_ROWS
 from tests.support.outbox_engines import POSTGRES_DRIVERS, SQLITE_DRIVERS, AnyEngine, run_django
 from tests.support.outbox_service import column
 from tests.support.postgres import Postgres
@@ -19,6 +20,9 @@ from tests.support.tools import need
 
 LOCK = "INSERT INTO redbroker_relay VALUES ('relay', ?, 0) ON CONFLICT (id) DO UPDATE SET owner = excluded.owner"
 SETTINGS = "SELECT current_setting('transaction_isolation'), current_setting('idle_in_transaction_session_timeout')"
+COUNT = "SELECT count(*) FROM redbroker_outbox"
+ADD = """INSERT INTO redbroker_outbox (event_id, topic, key_hash, details, added_ms)
+    VALUES (1, 1, 1, 1, 1) RETURNING id"""
 
 
 @contextlib.asynccontextmanager
@@ -173,3 +177,57 @@ def test_the_setting_that_django_needs_on_sqlite_is_named(url: sa.URL, options: 
         asyncio.run(main())
     """
     assert run_django(url, program, OPTIONS=options).count('{"transaction_mode": "IMMEDIATE"}') == warnings
+
+
+@pytest.mark.parametrize("way", ["psycopg", "psycopg_async", "psycopg2", "asyncpg"])
+async def test_a_precheck_skips_only_a_needless_statement_and_leaves_the_connection_as_it_was(
+    engine: sa.Engine, way: str
+) -> None:
+    async with open_statements(engine.url.set(drivername=f"postgresql+{way}")) as (service, statements):
+        service.listen("checkout", lambda connection, *_: connection.cursor().execute("SELECT 1"))
+        await statements.run(COUNT)
+        [pid] = await service.in_transaction(select("SELECT pg_backend_pid()"))
+        assert await statements.run(COUNT, only_if=HAS_ROWS) == []
+        assert column(engine, f"SELECT state FROM pg_stat_activity WHERE pid = {pid}") == ["idle"]
+        assert not await service.in_transaction(lambda db: db.connection.dbapi_connection.autocommit)
+        column(engine, ADD)
+        assert await statements.run(COUNT, only_if=HAS_ROWS) == [(1,)]
+
+
+@pytest.mark.parametrize("way", ["psycopg", "psycopg_async", "psycopg2", "asyncpg"])
+async def test_a_precheck_hides_no_lost_connection_and_works_again_afterwards(engine: sa.Engine, way: str) -> None:
+    async with open_statements(engine.url.set(drivername=f"postgresql+{way}")) as (service, statements):
+        await statements.run(COUNT)
+        await service.in_transaction(lambda db: db.engine.connect().close())
+        others = "datname = current_database() AND pid <> pg_backend_pid()"
+        assert column(engine, f"SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_activity WHERE {others}")
+        with pytest.raises(sa.exc.DBAPIError):
+            await statements.run(COUNT, only_if=HAS_ROWS)
+        await statements.run(COUNT)
+        assert await statements.run(COUNT, only_if=HAS_ROWS) == []
+
+
+@pytest.mark.parametrize("driver", POSTGRES_DRIVERS)
+@pytest.mark.parametrize("hidden_by", ["permission", "policy"])
+async def test_a_precheck_misses_no_row_that_only_a_hook_makes_visible(
+    url: sa.URL, engine: sa.Engine, hidden_by: str
+) -> None:
+    with engine.begin() as db:
+        db.exec_driver_sql(f"CREATE ROLE {url.database} LOGIN NOINHERIT IN ROLE postgres; {ADD}")
+        if hidden_by == "policy":
+            db.exec_driver_sql(f"GRANT ALL ON redbroker_outbox TO {url.database}")
+            db.exec_driver_sql("ALTER TABLE redbroker_outbox ENABLE ROW LEVEL SECURITY")
+    async with open_statements(url.set(username=url.database)) as (service, statements):
+        service.listen("begin", lambda db: db.exec_driver_sql("SET LOCAL ROLE postgres"))
+        for _ in range(3):
+            assert await statements.run(COUNT, only_if=HAS_ROWS) == [(1,)]
+
+
+async def test_a_precheck_makes_no_serializable_read(url: sa.URL, engine: sa.Engine) -> None:
+    url = url.set(query={"options": "-cdefault_transaction_isolation=serializable"})
+    async with open_statements(url) as (service, statements):
+        with service.engine.begin() as db:  # the locks of a read stay while this one is open
+            db.exec_driver_sql(ADD)
+            for _ in range(2):
+                await statements.run(COUNT, only_if=HAS_ROWS)
+            assert not column(engine, "SELECT 1 FROM pg_locks WHERE mode = 'SIReadLock'")

@@ -27,7 +27,9 @@ class VirtualTable:
         self.engine = sa.create_engine(f"sqlite:///{folder}/virtual.db")
         sa.event.listen(self.engine, "connect", _use_virtual_clock)
         METADATA.create_all(self.engine)
-        monkeypatch.setattr(Statements, "run", lambda _, sql, *arguments: self._run_for_app(sql, arguments))
+        monkeypatch.setattr(
+            Statements, "run", lambda _, sql, *arguments, only_if=None: self._run_for_app(sql, arguments)
+        )
         watch = RelayWatch(monkeypatch)
         watch.before_send = self._begin_send
         self.stored = watch.stored

@@ -57,11 +57,11 @@ class Faults:
         """Make the statements of this process's relay reach the steps `read`, `sent` and `deleted`."""
         run_statement = Statements.run
 
-        async def run(statements: Statements, sql: str, *arguments: Any) -> Any:
+        async def run(statements: Statements, sql: str, *arguments: Any, **options: Any) -> Any:
             is_delete = sql.startswith("DELETE FROM redbroker_outbox")
             if is_delete:
                 self.reach("sent")
-            rows = await run_statement(statements, sql, *arguments)
+            rows = await run_statement(statements, sql, *arguments, **options)
             if is_delete:
                 self.reach("deleted")
             elif rows and "event_id, topic" in sql:

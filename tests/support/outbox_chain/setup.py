@@ -21,7 +21,7 @@ class Setup:
     urls             the database of each service, without PgBouncer
     library          `sqlalchemy` or `django`
     style            how handlers use the inbox: `is_new`, or `option` for the option of `subscribe`
-    polling_service  its relays poll, which is the default. Those of the other services wait for notifications
+    polling_service  its relays have the default of `poll`. Those of the other services have None
     faults           those of each part, in their order
     pgbouncer_port   if there is one, the services connect to it
     """

@@ -25,11 +25,6 @@ class Listener(ABC):
         self._connection = connection
         self._on_notified = on_notified
 
-    @property
-    @abstractmethod
-    def process_id(self) -> int:
-        """The id of the server's process, as the login has returned it."""
-
     @abstractmethod
     async def listen(self, channel: str) -> None:
         """Receive the notifications of a channel from now on."""
@@ -45,10 +40,6 @@ class Listener(ABC):
 
 class AsyncpgListener(Listener):
     """For asyncpg, which reads its socket all the time."""
-
-    @property
-    def process_id(self) -> int:
-        return int(self._connection.get_server_pid())
 
     async def listen(self, channel: str) -> None:
         self._connection.add_termination_listener(lambda _: self._on_notified())
@@ -79,10 +70,6 @@ class LibpqListener(Listener):
             self._received = connection.notifies
         else:
             connection.add_notify_handler(self._received.append)
-
-    @property
-    def process_id(self) -> int:
-        return int(self._connection.info.backend_pid)
 
     async def listen(self, channel: str) -> None:
         await self._run(f"LISTEN {channel}")

@@ -23,6 +23,11 @@ class Pace:
     def __init__(self) -> None:
         self._reads = deque[tuple[float, int]]()  # when each has begun, and its rows
 
+    @property
+    def is_high(self) -> bool:
+        """Whether more events arrive than `MODEST_RATE`."""
+        return self._compute_rate() > MODEST_RATE
+
     def note_read(self, began_s: float, row_count: int) -> None:
         """Note a read that has found rows."""
         self._reads.append((began_s, min(row_count, COUNTED_ROWS_MAX)))
@@ -31,9 +36,13 @@ class Pace:
 
     def compute_delay_s(self) -> float:
         """Return how long the next read should wait."""
-        rate = sum(row_count for _, row_count in self._reads)
+        rate = self._compute_rate()
         if rate <= MODEST_RATE:
             return 0
         last_read_s, _ = self._reads[-1]
         interval_s = GATHER_S_MAX * min(1, rate / FULL_RATE)
         return max(0, last_read_s + interval_s - time.monotonic())
+
+    def _compute_rate(self) -> int:
+        since_s = time.monotonic() - 1
+        return sum(row_count for began_s, row_count in self._reads if began_s >= since_s)

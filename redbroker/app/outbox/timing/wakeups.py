@@ -18,7 +18,11 @@ from collections.abc import Callable
 from importlib import import_module
 
 from redbroker.app.outbox.database import Database, Statements, describe_error
+from redbroker.app.outbox.events import Event
+from redbroker.app.outbox.marks import lacks_marks
+from redbroker.app.outbox.prechecks import is_direct
 from redbroker.app.outbox.timing.listener import Listener, open_listener
+from redbroker.app.outbox.timing.obstacles import build_obstacle_query
 from redbroker.base.timeouts import timeout
 
 log = logging.getLogger("redbroker.app.outbox.relay")
@@ -27,18 +31,23 @@ AWAKE_S = 0.2
 """How long the relay polls after its last work."""
 ARRIVAL_S = 2.0
 """A notification that takes longer counts as lost."""
-SLEEP_S_MAX = 60.0
-"""The relay uses its connection this often. After three times as long, PostgreSQL ends that of a frozen relay."""
+CHECK_S = 2.0
+"""How often the relay checks that its connection answers, and that it may keep it."""
+IDLE_MS = 10_000
+"""After this time, PostgreSQL ends the connection of a frozen relay. Until then, each `add` notifies."""
+STANDBY_S = 1.0
 RECONNECT_S = 5.0
+"""It doubles with each attempt that fails, up to `DISTRUST_S`."""
 DISTRUST_S = 300.0
 """How long the relay polls after a notification has not arrived."""
+OLD_SENDER_S = 86_400.0
+"""How long the relay polls after a row of 0.8.0."""
 
 LOCK_CLASS = 0x52424F58  # "RBOX"
 TABLE_ID = "CAST(CAST(CAST('redbroker_outbox' AS regclass) AS oid) AS integer)"  # each schema can have such a table
 NOTIFY = f"CAST(pg_notify(concat('redbroker_outbox_', abs({TABLE_ID})), '') AS text)"
 WAKE_RELAY = f"CASE WHEN pg_try_advisory_xact_lock_shared({LOCK_CLASS}, {TABLE_ID}) THEN true ELSE {NOTIFY} = '' END"
 """A condition for an INSERT into the outbox, which is always true."""
-DESCRIBE = f"SELECT {TABLE_ID}, current_setting('max_prepared_transactions') <> '0'"
 
 
 class NoNotificationsError(Exception):
@@ -48,7 +57,10 @@ class NoNotificationsError(Exception):
 class Wakeups:
     """Decides when the relay reads the table. It polls unless `listen` has found that it may sleep."""
 
-    def __init__(self, database: Database, sql: Statements, may_send: Callable[[], bool]) -> None:
+    def __init__(
+        self, database: Database, sql: Statements, may_send: Callable[[], bool], *, is_requested: bool
+    ) -> None:
+        self._obstacle_query = build_obstacle_query(database, is_requested=is_requested)
         self._database = database
         self._sql = sql
         self._may_send = may_send
@@ -56,7 +68,9 @@ class Wakeups:
         self._interrupted = asyncio.Event()  # ends the time in which the advisory lock is held
         self._notified = asyncio.Event()
         self._stopped = asyncio.Event()
-        self._worked_s = time.monotonic()
+        self._awake_until_s = time.monotonic() + AWAKE_S
+        self._checked_s = time.monotonic()
+        self._reconnect_s = RECONNECT_S
         self._has_advisory_lock = False
         self._is_asleep = False  # a read under the advisory lock has found nothing, so each new row is announced
         self._expects_notification = False
@@ -75,12 +89,18 @@ class Wakeups:
         """Forget earlier calls of `wake`, because the relay now reads the table."""
         self._woken.clear()
 
-    def stay_awake(self, *, has_new_rows: bool = False) -> None:
+    def stay_awake(self) -> None:
         """Note that the relay has work. It polls for `AWAKE_S` from now."""
-        if has_new_rows and self._is_asleep:
-            self._expects_notification = True
-        self._worked_s = time.monotonic()
+        self._awake_until_s = max(self._awake_until_s, time.monotonic() + AWAKE_S)
         self._end_sleep()
+
+    def note_new_row(self, event: Event) -> None:
+        """Stay awake, because a read has found rows. `event` is the first of them."""
+        if self._is_asleep:
+            self._expects_notification = True
+        if lacks_marks(event):
+            self._awake_until_s = time.monotonic() + OLD_SENDER_S
+        self.stay_awake()
 
     def stop(self) -> None:
         """End all waits, because the relay stops. `may_send` must return false from now on."""
@@ -88,7 +108,7 @@ class Wakeups:
         self._end_sleep()
         self.wake()
 
-    async def wait(self, poll_s: float, sleep_s: float | None) -> None:
+    async def wait(self, poll_s: float | None, sleep_s: float | None) -> None:
         """Wait until `wake` is called, but at most for `sleep_s` if the relay may sleep, and otherwise for `poll_s`."""
         if self.is_woken or self._stopped.is_set():
             return
@@ -100,44 +120,57 @@ class Wakeups:
 
         A problem is only logged, because the relay then polls.
         """
+        if not self._may_send():
+            return STANDBY_S
         try:
-            if self._may_send() and can_notify(self._database):
-                await self._listen()
+            if not can_notify(self._database):
+                return DISTRUST_S
+            await self._listen()
         except NoNotificationsError as error:
             self._log_once(str(error))
             return DISTRUST_S
         except Exception as error:
             self._log_once(describe_error(error))
-            return RECONNECT_S
-        return AWAKE_S
+        delay_s = self._reconnect_s
+        self._reconnect_s = min(2 * delay_s, DISTRUST_S)
+        return delay_s
 
     async def _listen(self) -> None:
         """Connect, prove that notifications arrive, and hold the advisory lock whenever the relay is idle."""
-        [(table_id, has_two_phase_commits)] = await self._sql.run(DESCRIBE)
-        if has_two_phase_commits:
-            raise NoNotificationsError("max_prepared_transactions is set, and a prepared transaction cannot notify")
+        if obstacles := await self._sql.run(self._obstacle_query):
+            self._log_once(obstacles[0][0])
+            return
+        # Even a pooler that passes notifications on may have no further connection to the server.
+        if not await self._sql.call(is_direct):
+            raise NoNotificationsError("its connection goes through a pooler, such as PgBouncer, or an unknown driver")
+        [(table_id,)] = await self._sql.run(f"SELECT {TABLE_ID}")
         async with open_listener(self._database, self._on_notified) as listener:
             await self._subscribe(listener, table_id)
-            used_s = time.monotonic()
-            while self._may_send():
-                if await _wait_for(self._stopped, AWAKE_S):
-                    return
-                if time.monotonic() - self._worked_s >= AWAKE_S:
+            self._reconnect_s = RECONNECT_S
+            while not await _wait_for(self._stopped, AWAKE_S) and await self._check_listener(listener):
+                if time.monotonic() >= self._awake_until_s:
                     await self._sleep(listener, table_id)
-                elif time.monotonic() - used_s > SLEEP_S_MAX:
-                    await listener.selects_row("SELECT 1")
-                else:
-                    continue
-                used_s = time.monotonic()
+
+    async def _check_listener(self, listener: Listener) -> bool:
+        """Return whether the relay may keep the connection. Ask the database every `CHECK_S`."""
+        if not self._may_send():
+            return False
+        if time.monotonic() - self._checked_s < CHECK_S:
+            return True
+        # A connection can die without an error. So the relay polls if the answer is late.
+        alarm = asyncio.get_running_loop().call_later(AWAKE_S, self._end_sleep)
+        try:
+            if await listener.selects_row(self._obstacle_query):
+                return False
+        finally:
+            alarm.cancel()
+        self._checked_s = time.monotonic()
+        return True
 
     async def _subscribe(self, listener: Listener, table_id: int) -> None:
         """Listen, and prove that a notification from another connection arrives. Raises `NoNotificationsError`."""
-        # A pooler invents the process id. This check comes first, because LISTEN would stay on one of its connections.
-        if not await listener.selects_row(f"SELECT 1 WHERE pg_backend_pid() = {listener.process_id}"):
-            raise NoNotificationsError("its connection goes through a pooler, such as PgBouncer")
-        idle_ms = round(3 * SLEEP_S_MAX * 1000)
         await listener.selects_row(  # PostgreSQL before 14 lacks this setting
-            f"SELECT set_config(name, '{idle_ms}', false) FROM pg_settings WHERE name = 'idle_session_timeout'"
+            f"SELECT set_config(name, '{IDLE_MS}', false) FROM pg_settings WHERE name = 'idle_session_timeout'"
         )
         await listener.listen(f"redbroker_outbox_{abs(table_id)}")
         self._notified.clear()
@@ -146,7 +179,7 @@ class Wakeups:
             raise NoNotificationsError("a test notification has not arrived")
 
     async def _sleep(self, listener: Listener, table_id: int) -> None:
-        """Hold the advisory lock until there is work, or for `SLEEP_S_MAX`. Return at once if an `add` shares it.
+        """Hold the advisory lock until there is work, or an obstacle. Return at once if an `add` shares it.
 
         Raises `NoNotificationsError` if the relay has found a row meanwhile whose notification does not arrive.
         """
@@ -158,9 +191,9 @@ class Wakeups:
         try:
             self._has_advisory_lock = True
             self.wake()  # rows may have been committed since the last read
-            end_s = time.monotonic() + SLEEP_S_MAX
-            while self._may_send() and time.monotonic() < end_s and not self._interrupted.is_set():
-                await _wait_for(self._interrupted, AWAKE_S)
+            while not await _wait_for(self._interrupted, self._checked_s + CHECK_S - time.monotonic()):
+                if not await self._check_listener(listener):
+                    break
         finally:
             self._end_sleep()
         await listener.selects_row(f"SELECT pg_advisory_unlock({LOCK_CLASS}, {table_id})")

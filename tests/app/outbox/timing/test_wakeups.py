@@ -33,6 +33,7 @@ def watch(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> 
     caplog.set_level(logging.INFO, "redbroker.app.outbox.relay")
     monkeypatch.setattr(wakeups, "AWAKE_S", 0.03)
     monkeypatch.setattr(wakeups, "RECONNECT_S", 0.03)
+    monkeypatch.setattr(wakeups, "STANDBY_S", 0.03)
     return RelayWatch(monkeypatch)
 
 
@@ -40,7 +41,7 @@ def watch(monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> 
 def only_notifications(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing else wakes the relay."""
     monkeypatch.setattr(relay, "LOOK_S", 3_600)
-    monkeypatch.setattr(wakeups, "SLEEP_S_MAX", 3_600)
+    monkeypatch.setattr(wakeups, "CHECK_S", 3_600)
     monkeypatch.setattr(wakeups, "ARRIVAL_S", 3_600)
 
 
@@ -233,13 +234,14 @@ async def test_by_default_the_relay_leaves_all_connections_of_a_role_to_the_pool
 
 @pytest.mark.long
 @pytest.mark.usefixtures("postgres")
+@pytest.mark.parametrize("poll", ["auto", None])
 async def test_a_transaction_with_an_event_can_be_prepared(
-    valkey: Server, watch: RelayWatch, caplog: pytest.LogCaptureFixture
+    valkey: Server, watch: RelayWatch, caplog: pytest.LogCaptureFixture, poll: str | None
 ) -> None:
     with Postgres("-F", "-c", "max_prepared_transactions=2") as server:
         engine = sa.create_engine(server.new_database())
         METADATA.create_all(engine)
-        service = Service(valkey.url, engine)
+        service = Service(valkey.url, engine, poll=poll)
         async with service.app:
             await until(lambda: "max_prepared_transactions" in caplog.text)
             with engine.connect() as db, db.begin_twophase() as transaction:
