@@ -103,7 +103,7 @@ class Relay(Runner):
         usage.has_relay = True
         self._poll_s = (poll_ms if isinstance(poll_ms, int) else POLL_MS) / 1000
         self._may_gather = poll_ms == "auto"
-        self._pace = Pace()
+        self._pace = Pace(self._poll_s)
         self._may_sleep = not isinstance(poll_ms, int)
         self._ownership = Ownership(declared.sender, self._sql, strict=strict)
         self._lock = RelayLock(declared.sender, self._sql, self._ownership, lock_ms)

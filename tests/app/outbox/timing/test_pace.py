@@ -1,6 +1,7 @@
 """Many events share the rounds of the relay. Few events, and a backlog, do not wait for that."""
 
 import asyncio
+import time
 
 import pytest
 
@@ -11,8 +12,14 @@ from tests.app.outbox.virtual_table import VirtualTable
 pytestmark = pytest.mark.virtual_time
 
 
-@pytest.mark.parametrize(("poll", "rate", "late_s"), [("auto", 400, 0.12), ("auto", 80, 0.03), ("20ms", 400, 0.03)])
-async def test_rows_gather_only_at_a_high_rate(table: VirtualTable, poll: str, rate: int, late_s: float) -> None:
+@pytest.mark.parametrize(
+    ("poll", "rate", "cpu_share", "late_s"),
+    [("auto", 400, 1, 0.12), ("auto", 400, 0.3, 0.03), ("auto", 80, 1, 0.03), ("20ms", 400, 1, 0.03)],
+)
+async def test_rows_gather_only_at_a_high_rate_in_a_busy_process(
+    table: VirtualTable, monkeypatch: pytest.MonkeyPatch, poll: str, rate: int, cpu_share: float, late_s: float
+) -> None:
+    monkeypatch.setattr(time, "process_time", lambda: cpu_share * time.monotonic())
     service = table.build_service(poll=poll)
     async with service.app:
         await asyncio.sleep(0.5)
@@ -25,7 +32,10 @@ async def test_rows_gather_only_at_a_high_rate(table: VirtualTable, poll: str, r
         assert (table.statements.count(dispatcher.DELETE) <= 11) == (late_s > 0.1)
 
 
-async def test_one_large_transaction_does_not_delay_the_next_event(table: VirtualTable) -> None:
+async def test_one_large_transaction_does_not_delay_the_next_event(
+    table: VirtualTable, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pace, "BUSY_SHARE", -1)
     async with table.build_service(poll="auto").app:
         await asyncio.sleep(0.5)
         table.commit("ann:1")
@@ -38,7 +48,8 @@ async def test_one_large_transaction_does_not_delay_the_next_event(table: Virtua
 
 async def test_a_backlog_is_read_without_delays(table: VirtualTable, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pace, "MODEST_RATE", 0)
-    monkeypatch.setattr(pace, "GATHER_S_MAX", 3_600)
+    monkeypatch.setattr(pace, "BUSY_SHARE", -1)
+    monkeypatch.setattr(pace, "BUSY_INTERVAL_S", 3_600)
     table.commit("ann:1")
     table.copy_last_row(reader.ROWS_MAX, has_new_keys=True)
     async with table.build_service(poll="auto").app:
