@@ -228,8 +228,8 @@ class Executor:
         if len(backlog.unfinished) >= self._limits.in_flight_max and partition not in self.full_partitions:
             self._update_full(work)
 
-    def release(self) -> None:
-        """Let the next call start, also for the same key, while the task of the caller still runs.
+    def release(self) -> bool:
+        """Let the next call start, also for the same key, while the caller's task still runs. Return whether one did.
 
         From now on, that task does not count for the limits, and must not raise `NotDone`.
         """
@@ -238,7 +238,9 @@ class Executor:
         work, items, _, began_s = self._running[task]
         self._released.add(task)
         self._end_call(work, items, began_s)
+        earlier_count = len(self._running)
         self._update(work)
+        return len(self._running) > earlier_count
 
     def begin_again(self) -> None:
         """Let the call of the current task count as one that has started now."""

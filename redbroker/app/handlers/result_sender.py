@@ -42,8 +42,8 @@ class ResultSender:
         # A set, the oldest first. A plain dict finds its first key slowly after many were deleted.
         self._pending: OrderedDict[PendingResult, None] = OrderedDict()
         self._newest: dict[TopicPartition, PendingResult] = {}
-        self.start_next_handler: Callable[[], object] | None = None
-        """Lets the next handler start before the caller ends. Without it, no handler runs ahead."""
+        self.start_next_handler: Callable[[], bool] | None = None
+        """Lets the next handler start before the caller ends. Returns whether one did. If None, none runs ahead."""
 
     async def wait_if_overdue(self, partition: TopicPartition) -> None:
         """If a result of the subscription is overdue, wait until the results of this partition have ended."""

@@ -145,7 +145,7 @@ class Sender:
         *,
         key: Any = None,
         headers: Any = (),
-        on_accepted: Callable[[], object] | None = None,
+        on_accepted: Callable[[], bool] | None = None,
     ) -> Sent:
         """Encode a record of a handler with the types of its topic, and `store` it.
 
@@ -165,13 +165,14 @@ class Sender:
         partition: int | None = None,
         timestamp_ms: int | None = None,
         *,
-        on_accepted: Callable[[], object] | None = None,
+        on_accepted: Callable[[], bool] | None = None,
         is_of_call: bool = False,
     ) -> Sent:
         """Send a record of bytes and wait until it is stored, or add it to the transaction of the handler that runs.
 
         `on_accepted` is called as soon as the record is in the producer's buffer, where later records cannot overtake
-        it. It is not called if the record first has to wait for space or for its topic, or joins a transaction.
+        it. It returns whether another record is about to follow. It is not called if the record first has to wait for
+        space or for its topic, or joins a transaction.
 
         Within a handler or job, and with `is_of_call`, it waits for Redis without a time limit.
 
@@ -200,10 +201,13 @@ class Sender:
                     delivery = producer.send_nowait(
                         topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp
                     )
-                    on_accepted()
-                    # Keep the batch open for the next handlers: sending one costs more CPU time than a handler.
-                    producer._state.gather(topic)
+                    expects_more = on_accepted()
+                    if expects_more:  # keep the batch open: sending one costs more CPU time than a handler
+                        producer._state.gather(topic)
+                    else:
+                        producer._state.stop_gathering(topic)
                     return await delivery
+            producer._state.stop_gathering(topic)  # this caller waits, and may be the handler that was to send more
             return await producer.send(
                 topic, value, key=key, headers=headers, partition=partition, timestamp_ms=timestamp
             )

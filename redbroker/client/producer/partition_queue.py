@@ -32,6 +32,7 @@ import logging
 import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
@@ -64,6 +65,8 @@ UNKNOWN_OFFSET = -1
 EPOCH_MAX = 32_767
 GATHER_S = 0.01
 """The longest time for which `ProducerState.gather` holds back the open batches of a topic."""
+GATHER_PAUSE_S = 0.002
+"""It stops earlier if no record has come for so long. That is enough for a quick handler in a thread."""
 WINDOW_BYTES_MIN = 4 << 20
 WINDOWS_PER_BUFFER = 8
 """A window is `buffer_bytes` divided by this, so that a producer far from its server can have a larger one."""
@@ -96,6 +99,16 @@ class Window:
             queue.send_due()
 
 
+@dataclass(slots=True)
+class Gathering:
+    """Holds back the open batches of a topic. The first check after the monotonic time `until_s` ends it."""
+
+    until_s: float
+    next_check: asyncio.Handle
+    has_grown: bool = True  # since the last check
+    has_paused: bool = False  # whether the last check has found no new record
+
+
 class ProducerState:
     """What the partition queues of one producer share.
 
@@ -115,7 +128,7 @@ class ProducerState:
         """If set, it replaces the engine's `auto_create`. An app sets it to create its topics as it declares them."""
         self.is_sent_again: Callable[[EncodedHeaders], bool] = lambda headers: False
         """Returns by its headers whether a record is safe elsewhere, as in an outbox. Its failure is not logged."""
-        self.gathering: dict[str, bool] = {}  # by topic: whether `gather` was called in the last iteration
+        self.gathering: dict[str, Gathering] = {}  # by topic
         self.idempotent = config.enable_idempotence and config.acks != 0
         self.partitioner = None if isinstance(config.partitioner, str) else config.partitioner  # None: murmur2
         self.incomplete: dict[Batch, PartitionQueue] = {}
@@ -146,26 +159,34 @@ class ProducerState:
     def gather(self, topic: str) -> None:
         """Hold back the open batches of a topic, because the caller expects to send more records at once.
 
-        The batches are held as long as this is called again in each iteration of the event loop, for at most
-        `GATHER_S`. So a burst of records goes out in few large batches.
+        The batches are held as long as this is called again in each `GATHER_PAUSE_S`, for about `GATHER_S` at most, or
+        until `stop_gathering`. So a burst of records goes out in few large batches.
         """
-        if topic not in self.gathering:
-            asyncio.get_running_loop().call_soon(self._send_gathered, topic, time.monotonic() + GATHER_S)
-        self.gathering[topic] = True
-
-    def _send_gathered(self, topic: str, until_s: float) -> None:
-        """Stop holding back the open batches of a topic if no more records are expected, and send the due batches.
-
-        More are expected if `gather` was called for the topic since the last check. Then this checks again in the next
-        iteration of the event loop, but only until the monotonic time `until_s`.
-        """
-        was_called_again = self.gathering.pop(topic)
-        if was_called_again and time.monotonic() < until_s:
-            self.gathering[topic] = False  # still held back; the next call of `gather` sets it to True
-            asyncio.get_running_loop().call_soon(self._send_gathered, topic, until_s)
+        if gathering := self.gathering.get(topic):
+            gathering.has_grown = True
         else:
+            next_check = asyncio.get_running_loop().call_soon(self._check_gathering, topic)
+            self.gathering[topic] = Gathering(time.monotonic() + GATHER_S, next_check)
+
+    def stop_gathering(self, topic: str) -> None:
+        """Send the batches that `gather` holds back for a topic, if there are any."""
+        if gathering := self.gathering.pop(topic, None):
+            gathering.next_check.cancel()
             for queue in dict.fromkeys(self.incomplete.values()):
                 queue.send_due()
+
+    def _check_gathering(self, topic: str) -> None:
+        """Stop gathering if its time is over, or if no record has come during a pause. Otherwise check again later."""
+        gathering = self.gathering[topic]
+        loop = asyncio.get_running_loop()
+        if time.monotonic() >= gathering.until_s or (gathering.has_paused and not gathering.has_grown):
+            self.stop_gathering(topic)
+        elif gathering.has_grown:  # with a timer here, too, async handlers were measured to be a tenth slower
+            gathering.next_check = loop.call_soon(self._check_gathering, topic)
+        else:
+            gathering.next_check = loop.call_later(GATHER_PAUSE_S, self._check_gathering, topic)
+        gathering.has_paused = not gathering.has_grown
+        gathering.has_grown = False
 
     def close(self, error: KafkaError) -> None:
         """Stop retrying, and fail every incomplete batch."""

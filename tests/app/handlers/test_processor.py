@@ -97,3 +97,46 @@ async def test_results_are_gathered_until_a_handler_waits_or_the_time_is_over(
             read.set()
     batches = {word for words in appends for word in words[4:] if b"result" in word}  # a call can be repeated
     assert len(batches) == 1 if gather_s > 1 else len(batches) > 1
+
+
+@pytest.fixture
+def endless_gathering(monkeypatch: pytest.MonkeyPatch) -> None:
+    """No timer sends the results that are held back."""
+    monkeypatch.setattr(partition_queue, "GATHER_S", 600)
+    monkeypatch.setattr(partition_queue, "GATHER_PAUSE_S", 600)
+    monkeypatch.setattr(result_sender, "AHEAD_S", 600)
+
+
+@pytest.mark.usefixtures("endless_gathering")
+@pytest.mark.parametrize("count", [1, 40])
+async def test_results_from_a_thread_share_a_batch_that_leaves_with_the_last_one(
+    valkey: Server, connection: Connection, count: int
+) -> None:
+    await orders(connection, *NUMBERS[:count])
+    app = RedBroker(valkey.url)
+    app.topic("out", value=bytes, partitions=1)
+
+    @app.topic("orders", value=bytes).subscribe(group="g", to="out")
+    def copy(value: bytes) -> bytes:
+        return value
+
+    async with app, reader(connection, "out") as results:
+        assert await values(results, count) == NUMBERS[:count]
+    assert valkey.command("XLEN", "rb:{out:0}:log") == 1
+
+
+@pytest.mark.usefixtures("endless_gathering")
+async def test_a_handler_that_awaits_a_send_to_its_result_topic_is_not_held_back(
+    valkey: Server, connection: Connection
+) -> None:
+    await orders(connection, b"a", b"b")
+    app = RedBroker(valkey.url)
+    out = app.topic("out", value=bytes, partitions=1)
+
+    @app.topic("orders", value=bytes).subscribe(group="g", to=out)
+    async def copy(value: bytes) -> bytes:
+        await out.send(value.upper())
+        return value
+
+    async with app, reader(connection, "out") as results:
+        assert await values(results, 4) == [b"A", b"a", b"B", b"b"]
