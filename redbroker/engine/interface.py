@@ -77,6 +77,7 @@ class Fetches(Protocol):
     """Reads records for one consumer.
 
     `read` returns None for each read whose response has not arrived yet. The caller then calls `wait`, and reads again.
+    If another read has returned records, the caller reads again without `wait`.
     """
 
     async def read(self, reads: Sequence[Read], max_bytes: int) -> Sequence[ReadResult | KafkaError | None]: ...

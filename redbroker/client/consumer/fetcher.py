@@ -48,6 +48,8 @@ log = logging.getLogger(__name__)
 WAIT_S = 5.0
 """After this time without new records, the log is read anyway, in case a notification was lost."""
 RETRY_S = 0.1
+CALLER_ITERATIONS = 3
+"""Iterations of the event loop in which a new record is polled, its handler runs, and the result is sent."""
 CONCURRENT_LOOK_UPS = 500
 """The positions of so many partitions are looked up concurrently."""
 EXPLAIN_AFTER_S = 5.0
@@ -356,7 +358,7 @@ class Fetcher:
         for state, version, read, result in zip(ready, versions, reads, results, strict=True):
             if state.version != version or self._partitions.get(state.partition) is not state:
                 changed = True  # a seek or a rebalance during the read: the result is outdated
-            elif result is None:  # its request is still in flight
+            elif result is None:  # its request is still in flight, or the next read makes it
                 empty_reads.append((read, None))
             elif isinstance(result, KafkaError):
                 try:
@@ -377,6 +379,7 @@ class Fetcher:
         if changed:
             self.last_error = None
             self.arrived.set()
+            await _yield_if_caught_up(ready)
         elif empty_reads:
             await self.wakeup.wait(self._fetches.wait(empty_reads, self._choose_wait_s(now_s)))
 
@@ -587,6 +590,13 @@ class Fetcher:
             state.confirmed_offset = min(state.confirmed_offset, end.end_offset)
         else:
             await self._lose_position(state, "a restart or failover truncated the log to an unknown offset")
+
+
+async def _yield_if_caught_up(states: list[PartitionState]) -> None:
+    """Let the caller go first if all known records are fetched. The next read would only delay them."""
+    if all(state.fetch_offset >= state.end_offset for state in states):
+        for _ in range(CALLER_ITERATIONS):
+            await asyncio.sleep(0)
 
 
 def _buffer_batches(state: PartitionState, result: ReadResult) -> None:

@@ -42,13 +42,20 @@ class LogFetches:
         self._log = log
         self._published: dict[tuple[bytes, int, int], ReadResult] = {}
         """The results that the last wait has received, by topic id, partition and offset. The next read takes them."""
+        self._quiet: set[tuple[bytes, int]] = set()
+        """The topic id and partition of each read for which the last wait has had no notification."""
 
-    async def read(self, reads: Sequence[Read], max_bytes: int) -> list[ReadResult | KafkaError]:
-        """Return the records that are available now, without waiting for new ones or for the bucket."""
+    async def read(self, reads: Sequence[Read], max_bytes: int) -> Sequence[ReadResult | KafkaError | None]:
+        """Return the records that are available now, without waiting for new ones or for the bucket.
+
+        Published batches are not delayed for partitions without a notification. The result of these is then None.
+        """
         published_by_index = self._take_published(reads, max_bytes)
         if not published_by_index:
             return await self._log.read(reads, max_bytes=max_bytes, allow_cached=True, allow_arriving=True)
         other_reads = [read for index, read in enumerate(reads) if index not in published_by_index]
+        if all((read.topic.hex, read.partition) in self._quiet for read in other_reads):
+            return [published_by_index.get(index) for index in range(len(reads))]
         free_bytes = max_bytes - sum(result.nbytes for result in published_by_index.values())
         results = await self._log.read(other_reads, max_bytes=free_bytes, allow_cached=True, allow_arriving=True)
         for index, result in published_by_index.items():  # the indexes ascend
@@ -57,8 +64,10 @@ class LogFetches:
 
     async def wait(self, reads: Sequence[tuple[Read, Any]], timeout_s: float) -> None:
         """Wait until one of these reads may have new records, at most `timeout_s`."""
+        self._quiet = {(read.topic.hex, read.partition) for read, _ in reads}
         for index in await self._log.wait(reads, missing_bytes=1, timeout_s=timeout_s):
             read, last_result = reads[index]
+            self._quiet.discard((read.topic.hex, read.partition))
             result = self._log.read_published(read, last_result)
             if result is not None:
                 self._published[read.topic.hex, read.partition, read.offset] = result
