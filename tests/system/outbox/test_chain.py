@@ -32,7 +32,7 @@ STACKS = [
 ]
 STYLES = ["is_new", "option"]
 SENDERS = ["shop", "billing"]
-"""The services whose outboxes have events. In each run, one polls, and the other waits for notifications."""
+"""The services whose outboxes have events. In each run, one has the default of `poll`, and the other None."""
 each_stack = pytest.mark.parametrize(("server", "library", "driver"), STACKS)
 
 
