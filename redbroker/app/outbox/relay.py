@@ -263,6 +263,8 @@ class Relay(Runner):
             self._wakeups.stay_awake()  # no notification announces the rows that were left out
         if has_sent:
             return await self._end_round()
+        if self._poll in self._problems:  # `health` reports it until this call returns, and a wait may never end
+            return 0
         if self._dispatcher.is_busy:  # each poll slows the busy keys down
             await self._wakeups.wait(max(self._poll_s, ROUND_S), sleep_s=DELETE_S)
         elif self._waits_for_lock:

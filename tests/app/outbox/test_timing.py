@@ -10,6 +10,7 @@ import sys
 import time
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import psycopg
 import pytest
@@ -234,9 +235,15 @@ async def test_a_database_can_be_dropped_beside_an_engine_that_keeps_no_connecti
 async def test_the_relay_polls_while_its_listener_is_silent(
     valkey: Server, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    sleepers = []
+
+    def find_sleeper() -> bool:
+        sleepers.extend(column(engine, SLEEPERS))  # a late answer ends the sleep, so a second query may find none
+        return bool(sleepers)
+
     async with run_relay(valkey, engine.url):
-        await until(lambda: column(engine, SLEEPERS))
-        [process_id] = column(engine, SLEEPERS)
+        await until(find_sleeper)
+        [process_id] = sleepers
         monkeypatch.setattr(wakeups, "CHECK_S", 0.5)  # so the process is idle, and has no lock that others need
         await asyncio.sleep(0.2)
         os.kill(process_id, signal.SIGSTOP)
@@ -278,3 +285,21 @@ async def test_a_relay_on_standby_locks_no_row_and_sends_once_it_takes_over(valk
         assert column(engine, last_locker) == first_attempt
         run(engine, "UPDATE redbroker_relay SET until_ms = 0")
         await until(lambda: not column(engine, "SELECT id FROM redbroker_outbox"))
+
+
+@pytest.mark.parametrize("state", ["sending", "standby"])
+async def test_an_idle_relay_is_healthy_again_after_a_read_has_failed(
+    valkey: Server, engine: sa.Engine, monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    monkeypatch.setattr(relay, "LOOK_S", 0.1)
+    app = RedBroker(valkey.url)
+    app.outbox(engine, lock="1s", poll="auto" if state == "sending" else "20ms")
+    async with app:
+        await until(lambda: app.health()["outbox"]["state"] == "sending")
+        with monkeypatch.context() as outage:
+            outage.setattr(relay.RowReader, "read_new", AsyncMock(side_effect=ConnectionError))
+            run(engine, f"SELECT {wakeups.NOTIFY}")
+            await until(lambda: app.health()["outbox"]["state"] == "unreachable")
+            await until(lambda: column(engine, SLEEPERS if state == "sending" else OTHER_RELAY))
+            await asyncio.sleep(0.5)  # time to notice that
+        await until(lambda: app.health()["outbox"]["state"] == state)
