@@ -16,7 +16,7 @@ import sqlalchemy as sa
 from sqlalchemy.ext.asyncio import create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
-from redbroker import Context, RedBroker, Retry
+from redbroker import Avro, Context, RedBroker, Retry
 from tests.support.outbox_service import column, django_database
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -634,3 +634,19 @@ async def test_a_result_that_its_topic_rejects_fails_the_record(database: Any, e
         assert [error.code.name for _, error in t.failures] == ["MESSAGE_TOO_LARGE", "INVALID_RECORD"]
         assert [(record.key, record.value) for record in await t.records(invoices)] == [("ann", "xxx")]
     assert len(column(engine, "SELECT id FROM redbroker_inbox")) == 1
+
+
+@sqlite
+async def test_a_result_registers_its_schema(engine: sa.Engine) -> None:
+    app = RedBroker()
+    schema = {"type": "record", "name": "Invoice", "fields": [{"name": "cents", "type": "int"}]}
+    invoices = app.topic("invoices", value=dict, value_schema=Avro(json.dumps(schema)))
+    app.outbox(engine)
+
+    @app.topic("orders", value=int).subscribe(group="g", inbox=app.inbox(engine), to=invoices)
+    def bill(cents: int) -> dict:
+        return {"cents": cents}
+
+    async with app.test() as t:
+        await t.send("orders", 5)
+        assert await t.sent(invoices) == [{"cents": 5}]
