@@ -9,7 +9,7 @@ from bench.shop.models import INSERT_SEEN, INSERT_WAITING, Invoice, Order
 from bench.shop.topics import Cart, Event, app, invoices, orders, unhandled_orders, until_fixed
 from redbroker import Context
 
-engine = create_async_engine(os.environ["DATABASE_URL"].replace("psycopg", "asyncpg"), pool_pre_ping=True)
+engine = create_async_engine(os.environ["DATABASE_URL"].replace("psycopg", "asyncpg"), pool_size=10, pool_pre_ping=True)
 Session = async_sessionmaker(engine)
 outbox = app.outbox(engine)
 inbox = app.inbox(engine)
