@@ -147,6 +147,9 @@ class Wakeups:
         async with open_listener(self._database, self._on_notified) as listener:
             await self._subscribe(listener, table_id)
             self._reconnect_s = RECONNECT_S
+            if self._logged_reason:
+                self._logged_reason = ""
+                log.info("The relay of the outbox waits for notifications again.")
             while not await _wait_for(self._stopped, AWAKE_S) and await self._check_listener(listener):
                 if time.monotonic() >= self._awake_until_s:
                     await self._sleep(listener, table_id)

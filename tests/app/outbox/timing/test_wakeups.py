@@ -73,8 +73,9 @@ async def wait_for_polls(watch: RelayWatch) -> None:
 @pytest.mark.usefixtures("only_notifications")
 @pytest.mark.parametrize("way", ["psycopg", "psycopg2", "async psycopg", "async asyncpg"])
 async def test_a_commit_wakes_the_relay_also_after_its_connection_was_lost(
-    valkey: Server, engine: sa.Engine, watch: RelayWatch, way: str
+    valkey: Server, engine: sa.Engine, watch: RelayWatch, way: str, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level("INFO", "redbroker")
     url = engine.url.set(drivername=f"postgresql+{way.split()[-1]}")
     relay_engine: Any = create_async_engine(url) if way.startswith("async ") else sa.create_engine(url)
     service = Service(valkey.url, relay_engine)
@@ -86,6 +87,7 @@ async def test_a_commit_wakes_the_relay_also_after_its_connection_was_lost(
         [first_pid] = column(engine, SLEEPERS)
         column(engine, f"SELECT pg_terminate_backend({first_pid})")
         await until(lambda: column(engine, SLEEPERS) not in ([], [first_pid]) and is_asleep(service))
+        assert "waits for notifications again" in caplog.text
         writer.commit(engine, "ann:2")
         await until(lambda: watch.stored == ["ann:1", "ann:2"] and is_asleep(service))
     await until(lambda: not column(engine, SLEEPERS))
