@@ -53,13 +53,9 @@ def set_mark(connection: Any) -> None:
 
 
 def can_begin_with_mark(connection: Any) -> bool:
-    """Return whether `begin_with_mark` works. An application with hooks for statements may need them for the first."""
-    driver = find_psycopg(connection)
-    if driver is None or not needs_plain_begin(driver):
-        return False
-    if is_of_django(connection):
-        return not connection.execute_wrappers
-    return not (connection.dispatch.before_cursor_execute or connection.dialect.dispatch.do_execute)
+    """Return whether `begin_with_mark` works."""
+    driver = _find_driver(connection)
+    return driver is not None and needs_plain_begin(driver)
 
 
 def begin_with_mark(connection: Any, insert: str, arguments: Sequence[int | str]) -> bool:
@@ -82,7 +78,7 @@ def remove_mark(connection: Any) -> None:
 
 def _execute(connection: Any, sql: str) -> int | None:
     """Run SQL in libpq if possible, and then return the number of changed rows. Raises the library's errors."""
-    driver = find_psycopg(connection) if _is_usable(connection) else None
+    driver = _find_driver(connection)
     if driver is None:
         execute(connection, sql)
         return None
@@ -94,6 +90,22 @@ def _execute(connection: Any, sql: str) -> int | None:
     except Exception as error:
         raise_as_own_error(connection, error, sql)
         raise
+
+
+def _find_driver(connection: Any) -> Any:
+    """Return the connection of psycopg if statements may bypass Django or SQLAlchemy, else None."""
+    if not _is_usable(connection) or _has_statement_hooks(connection):
+        return None
+    return find_psycopg(connection)
+
+
+def _has_statement_hooks(connection: Any) -> bool:
+    """Return whether the application looks at each statement. It may count them, or prepare the first one."""
+    if is_of_django(connection):
+        wrapper_modules = {getattr(wrapper, "__module__", None) for wrapper in connection.execute_wrappers}
+        return bool(connection.queries_logged or wrapper_modules - {__name__})
+    events = connection.dispatch
+    return bool(events.before_cursor_execute or events.after_cursor_execute or connection.dialect.dispatch.do_execute)
 
 
 def _is_usable(connection: Any) -> bool:

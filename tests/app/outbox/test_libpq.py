@@ -3,6 +3,8 @@
 The first event of an app looks for the tables in its transaction, so only later ones begin it through libpq.
 """
 
+import json
+import subprocess
 import sys
 from pathlib import Path
 from types import ModuleType
@@ -15,7 +17,7 @@ import sqlalchemy as sa
 from redbroker import Context, RedBroker
 from redbroker.app.outbox.libpq import find_psycopg
 from redbroker.app.outbox.transaction_guard import begin_with_mark, remove_mark
-from tests.support.outbox_service import column
+from tests.support.outbox_service import column, django_database
 
 INSERT = sa.text("INSERT INTO invoices (number) VALUES (1)")
 INSERT_ROW = "INSERT INTO redbroker_inbox VALUES (?, ?)"
@@ -76,6 +78,39 @@ async def test_the_application_chooses_the_isolation_level(engine: sa.Engine, wa
         await t.send("orders", b"")
         await t.send("orders", b"")
     assert levels[1:] == ["serializable"]
+
+
+@pytest.mark.parametrize("hook", ["before_cursor_execute", "after_cursor_execute"])
+async def test_a_hook_sees_all_statements(engine: sa.Engine, hook: str) -> None:
+    verbs = []
+    async with declare_app(engine, lambda db: db.execute(sa.text("SELECT 1"))).test() as t:
+        await t.send("orders", b"")
+        sa.event.listen(engine, hook, lambda _db, _cursor, sql, *_: verbs.append(sql.split()[0]))
+        await t.send("orders", b"")
+    assert verbs == ["INSERT", "DECLARE", "SELECT", "CLOSE"]
+
+
+DJANGO_TEST = """
+import json, sys
+import django
+from django.conf import settings
+settings.configure(DATABASES={"default": json.loads(sys.argv[1])})
+django.setup()
+from django.db import connection
+from django.test import TransactionTestCase
+from redbroker import RedBroker
+
+app = RedBroker()
+app.topic("orders").subscribe(group="g", inbox=app.inbox("default"))(lambda order: None)
+with app.test() as t:
+    t.send("orders", b"")
+    with TransactionTestCase().assertNumQueries(5):  # with BEGIN and COMMIT
+        t.send("orders", b"")
+"""
+
+
+def test_django_counts_all_statements(url: sa.URL, engine: sa.Engine) -> None:
+    subprocess.run([sys.executable, "-c", DJANGO_TEST, json.dumps(django_database(url))], check=True, timeout=120)
 
 
 def test_an_error_is_that_of_sqlalchemy_and_keeps_the_connection(engine: sa.Engine) -> None:
