@@ -423,21 +423,16 @@ class Log:
         """Return the batch that was published with the last notification, or None if Redis must be asked.
 
         Call it after a `wait` for `read`, whose `last_result` had no records. The cached state of the log advances as
-        in a read. With replicas, the batch must end at the high watermark that they have confirmed.
+        in a read.
         """
         partition = self.partitions.get(read.topic, read.partition)
         message = self._notifications.get_batch(partition.keys.tail)
-        if message is None:
+        if message is None or self._watermark.count_required_replicas(partition):
             return None
         result = parse_published(message, read, last_result)
         if result is None or result.leader_epoch != partition.leader_epoch:
             return None
-        if self._watermark.count_required_replicas(partition):
-            # A failover can replace the batch by another one at its offset, so the epoch must match, too.
-            if (partition.watermark_epoch, partition.high_watermark) != (result.leader_epoch, result.high_watermark):
-                return None
-            self.loss_watch.note_end(partition, result.leader_epoch, partition.log_start_offset, result.high_watermark)
-        elif partition.high_watermark == read.offset:  # otherwise another read or an append has advanced it
+        if partition.high_watermark == read.offset:  # otherwise another read or an append has advanced it
             partition.log_start_offset = max(partition.log_start_offset, result.log_start_offset)
             partition.set_high_watermark(epoch=0, offset=result.high_watermark, written=result.written)
             self.loss_watch.note_end(partition, result.leader_epoch, partition.log_start_offset, result.high_watermark)

@@ -29,7 +29,7 @@
 -- If the caller passes `delayed` and no batches, the records that are due there are appended (see lib/delayed.lua).
 --
 -- A single small batch is also published, which saves waiting consumers a read (engine/log/fetches.py). That is done
--- only if no transaction is open. With replicas, consumers use it only after these have confirmed it.
+-- only if all of them may have it at once: no replica must confirm it, and no transaction is open.
 --
 -- `copies` is how many copies must be in sync, including the master. `alone` is explained in lib/producers.lua.
 --
@@ -214,7 +214,7 @@ if appended > 0 then
   end
   local has_subscribers = announce(tail, end_text, written_text) > 0
   local is_one_small_batch = #ARGV == REST and #ARGV[REST] <= PUBLISHED_BYTES_MAX
-  if has_subscribers and is_one_small_batch and not step and not delayed
+  if has_subscribers and is_one_small_batch and replicas == 0 and not step and not delayed
     and not redis.call('HGET', state, 'stable') then
     local position = epoch_text .. ' ' .. (first or start) .. ' ' .. old_end
     announce(tail, 'batch ' .. id .. ' ' .. position .. ' ' .. ARGV[REST], written_text)

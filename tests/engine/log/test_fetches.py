@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
@@ -16,13 +16,11 @@ from redbroker.engine.log.log import Appended, Log, Read
 from redbroker.engine.metadata.topic import Topic
 from redbroker.engine.redis.storage import RedisStorage
 from tests.engine.log.logs import a_batch, calls, log_at, log_on, put
-from tests.support.clusters import a_master, in_step
 from tests.support.errors import code_of
-from tests.support.failures import paused
 from tests.support.log_transactions import LogWriter
 from tests.support.repetitions import quick_and_long
 from tests.support.servers import Server
-from tests.support.truncation import save_log, start_epoch, truncate_log
+from tests.support.truncation import start_epoch
 from tests.support.waiting import until
 
 MAX_BYTES = 1 << 20
@@ -133,7 +131,7 @@ async def test_a_batch_of_another_database_is_not_used(valkey: Server, topic: To
     assert reader.log._notifications.get_batch(reader.channel) is None
 
 
-async def test_a_reader_that_needs_replicas_takes_no_batch_without_them(
+async def test_a_reader_that_needs_replicas_takes_no_published_batch(
     storage: RedisStorage, log: Log, topic: Topic
 ) -> None:
     async with log_on(storage, copies=lambda topic, slot: 2) as replicated_log:
@@ -187,79 +185,3 @@ async def test_only_a_partition_without_a_notification_is_left_for_the_next_read
     first, other = await log.read(reads, max_bytes=MAX_BYTES)
     assert await reader.fetches.read(reads, MAX_BYTES) == [first, other if has_large_batch else None]
     assert await reader.fetches.read(reads, MAX_BYTES) == [first, other]
-
-
-# --- with a replica --------------------------------------------------------------------------------------------------
-
-
-@pytest.fixture(scope="module")
-def servers() -> Iterator[list[Server]]:
-    with a_master() as master_and_replica:
-        yield master_and_replica
-
-
-@pytest.fixture
-async def writer(servers: list[Server]) -> AsyncIterator[Log]:
-    servers[0].flush()
-    in_step(servers[0])
-    async with log_at(servers[0], copies=2) as log:
-        yield log
-
-
-@pytest.fixture
-async def careful_reader(servers: list[Server], writer: Log, topic: Topic) -> AsyncIterator[Reader]:
-    """A reader that may have only what the replica has."""
-    async with log_at(servers[0], copies=2) as log:
-        reader = Reader(log, topic)
-        await reader.catch_up()
-        yield reader
-
-
-async def test_a_published_batch_is_used_when_the_replica_has_it_and_not_before(
-    servers: list[Server], writer: Log, topic: Topic, careful_reader: Reader
-) -> None:
-    master, replica = servers
-    reader = careful_reader
-    read = reader.read
-    with paused(replica):
-        await put(writer, topic, a_batch())
-        await until(lambda: reader.log._notifications.get_batch(reader.channel))
-        assert reader.log.read_published(read, reader.last_result) is None
-        assert not (await reader.fetch_after_wait()).batches
-    earlier_reads = calls(master, "xrange")
-    await reader.fetches.wait([(read, reader.last_result)], timeout_s=30)
-    result = await reader.fetch()
-    assert result.batches
-    assert calls(master, "xrange") == earlier_reads
-    assert reader.log.partitions.get(topic, 0).seen_end == 1  # so its loss would be reported
-    assert [result] == await writer.read([read], max_bytes=MAX_BYTES)
-
-
-async def test_a_published_batch_that_a_failover_has_replaced_is_not_used(
-    writer: Log, topic: Topic, careful_reader: Reader, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    reader = careful_reader
-    watermark = reader.log._watermark
-    monkeypatch.setattr(watermark, "confirm_soon", lambda partition: None)
-    partition = reader.log.partitions.get(topic, 0)
-    await save_log(writer._storage, partition.name)
-    await put(writer, topic, a_batch())
-    await until(lambda: reader.log._notifications.get_batch(reader.channel))
-    await truncate_log(writer._storage, partition.name)
-    replacement = a_batch(size=3_000)  # too large to be published
-    await put(writer, topic, replacement)
-    await until(lambda: watermark.confirm(partition))
-    assert partition.high_watermark == 1
-    assert reader.log.read_published(reader.read, reader.last_result) is None
-    assert [stored.batch for stored in (await reader.fetch_after_wait()).batches] == [replacement]
-
-
-async def test_with_a_replica_no_batch_behind_an_open_transaction_is_used(
-    writer: Log, topic: Topic, careful_reader: Reader
-) -> None:
-    reader = careful_reader
-    await LogWriter(writer, topic, id=7).write((None, b"x"))
-    await put(writer, topic, a_batch())
-    await until(lambda: reader.log._watermark.confirm(reader.log.partitions.get(topic, 0)))
-    assert not (await reader.fetch_after_wait()).batches
-    assert reader.log._notifications.get_batch(reader.channel) is None
