@@ -94,8 +94,8 @@ OTHERS = {
     "idle_service_cpu": "app: idle, with ten handlers, two queues and a stream",
     "idle_service_redis": "app: Redis beside this idle service",
     "idle_service_commands": "app: commands of this idle service, without those inside scripts",
-    "outbox_events": "outbox: a backlog in PostgreSQL to its handler, 1,000 keys, `poll=None`",
-    "outbox_p99": "outbox: from commit to handler, p99, `poll=None`",
+    "outbox_events": "outbox: a backlog in PostgreSQL to its handler, 1,000 keys",
+    "outbox_p99": "outbox: from commit to handler, p99",
     "command_alone": "command: the slowest without a server",
     "command_storage": "command: the slowest of five, over Redis",
     "command_login": "command: the same with a Kafka login and TLS",
@@ -140,7 +140,7 @@ A handler gets a Pydantic model, and returns another one as its result. One proc
 Both libraries keep the order of each key, and acknowledge an event only after its result is stored. A lone event is
 timed in another process, from its send until its result is read. *With fsync* means `appendfsync always`.
 
-RedBroker has six partitions and default options. FastStream has one Redis stream with a consumer group, hiredis and
+RedBroker has six partitions and default options. FastStream has six Redis streams with a consumer group, hiredis and
 uvloop, and logs nothing. It has nothing like `Retry(attempts=None, keep_order=True)`, so these rows have its usual
 handler."""
 SENDERS = ("valkey", "celery", "dramatiq")

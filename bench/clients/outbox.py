@@ -25,7 +25,7 @@ async def measure(storage: str, database: str, backlog: int, paced: int) -> dict
     engine = create_async_engine(database)
     metadata = sa.MetaData()
     orders = app.topic("orders", key=str, value=dict, partitions=4)
-    outbox = app.outbox(engine, poll=None)
+    outbox = app.outbox(engine)
     committed_s = dict[int, float]()
     handled_s = dict[int, float]()
     done = asyncio.Semaphore(0)

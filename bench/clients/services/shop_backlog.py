@@ -55,7 +55,7 @@ async def measure_service(producer: Producer, db: Any, order_ids: range) -> floa
     began_s = time.perf_counter()
     await wait_for(db, f"SELECT ({LAST_INVOICE}) >= {last_invoice}")
     rate = left_count / (time.perf_counter() - began_s)
-    assert load_value(db, "SELECT count(*) FROM redbroker_outbox") < EVENTS / 2, "the relay does not keep up"
+    assert load_value(db, "SELECT count(*) FROM redbroker_outbox") < EVENTS / 5, "the relay does not keep up"
     await wait_for(db, "SELECT count(*) = 0 FROM redbroker_outbox")
     return rate
 

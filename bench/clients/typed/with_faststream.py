@@ -7,6 +7,7 @@ Its two log lines for each message are turned off.
 from __future__ import annotations
 
 import sys
+import zlib
 
 import uvloop
 from faststream import AckPolicy, FastStream
@@ -16,10 +17,12 @@ from redis.asyncio import Redis
 from bench.clients.typed import HANDLERS, Invoice, Order, take_turns
 
 KINDS = ("async", "def")
+STREAMS = 6
+"""The orders are spread over as many streams as RedBroker has partitions."""
 
 
 class Shop:
-    """The two streams of one kind of handler."""
+    """The streams of one kind of handler."""
 
     def __init__(self, broker: RedisBroker, redis: Redis, kind: str) -> None:
         self.broker = broker
@@ -28,13 +31,16 @@ class Shop:
         self.invoices = f"invoices-{kind}"
         self.messages = aiter(broker.subscriber(stream=StreamSub(self.invoices, last_id="0")))
 
+    def choose_stream(self, order: Order) -> str:
+        return f"{self.orders}-{zlib.crc32(order.customer.encode()) % STREAMS}"
+
     async def send(self, order: Order) -> None:
-        await self.broker.publish(order, stream=self.orders)
+        await self.broker.publish(order, stream=self.choose_stream(order))
 
     async def send_all(self, orders: list[Order]) -> None:
         async with self.redis.pipeline() as pipeline:
             for order in orders:
-                await self.broker.publish(order, stream=self.orders, pipeline=pipeline)
+                await self.broker.publish(order, stream=self.choose_stream(order), pipeline=pipeline)
             await pipeline.execute()
 
     async def receive(self) -> Invoice:
@@ -49,10 +55,10 @@ async def serve(url: str) -> None:
     """Run the handlers until SIGTERM."""
     broker = RedisBroker(url, logger=None)
     for kind in KINDS:
-        orders = StreamSub(f"orders-{kind}", group=kind, consumer="only", last_id="0")
-        subscriber = broker.subscriber(stream=orders, ack_policy=AckPolicy.NACK_ON_ERROR)
-        publisher = broker.publisher(stream=f"invoices-{kind}")
-        subscriber(publisher(HANDLERS[kind]))
+        handler = broker.publisher(stream=f"invoices-{kind}")(HANDLERS[kind])
+        for number in range(STREAMS):
+            orders = StreamSub(f"orders-{kind}-{number}", group=kind, consumer="only", last_id="0")
+            broker.subscriber(stream=orders, ack_policy=AckPolicy.NACK_ON_ERROR)(handler)
     await FastStream(broker).run()
 
 
