@@ -162,6 +162,8 @@ class Statements:
 
 def describe_error(error: BaseException) -> str:
     """Return one line about an error, without the statement and its arguments. For a missing table, add the fix."""
+    if isinstance(error, TimeoutError) and not error.args:
+        return "TimeoutError: no connection or no answer in time"
     line = f"{type(error).__name__}: {error}".splitlines()[0].replace("\0", "")[:1_000]
     is_table_missing = re.search(r'no such table|relation "[^"]+" does not exist', line)
     return f"{line}. Fix: add outbox_tables(…) to your models, and migrate" if is_table_missing else line
