@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 MODEST_RATE = 100
 """Up to so many events a second, no row waits for others."""
-BUSY_SHARE = 0.8
+BUSY_SHARE = 0.6
 """A process is busy if it uses more than this share of a core."""
 BUSY_INTERVAL_S = 0.1
 COUNTED_ROWS_MAX = 40

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.virtual_time
 
 @pytest.mark.parametrize(
     ("poll", "rate", "cpu_share", "late_s"),
-    [("auto", 400, 1, 0.12), ("auto", 400, 0.7, 0.03), ("auto", 80, 1, 0.03), ("20ms", 400, 1, 0.03)],
+    [("auto", 400, 1, 0.12), ("auto", 400, 0.55, 0.03), ("auto", 80, 1, 0.03), ("20ms", 400, 1, 0.03)],
 )
 async def test_rows_gather_only_at_a_high_rate_in_a_busy_process(
     table: VirtualTable, monkeypatch: pytest.MonkeyPatch, poll: str, rate: int, cpu_share: float, late_s: float
