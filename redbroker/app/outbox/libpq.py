@@ -18,15 +18,17 @@ GREEN_THREAD_MODULES = ("gevent.monkey", "eventlet")
 """With them, a call that blocks in C would stop all threads."""
 
 
-def find_psycopg(db: Any) -> Any:
-    """Return the driver's connection below one of Django or SQLAlchemy if `execute_in_libpq` can use it, else None."""
-    driver = db.connection if is_of_django(db) else db.connection.dbapi_connection
+def get_driver(db: Any) -> Any:
+    """Return the driver's connection below one of Django or SQLAlchemy."""
+    return db.connection if is_of_django(db) else db.connection.dbapi_connection
+
+
+def can_use_libpq(driver: Any) -> bool:
+    """Return whether `execute_in_libpq` works with this connection of a driver."""
     psycopg = sys.modules.get("psycopg")
     if psycopg is None or not isinstance(driver, psycopg.Connection):
-        return None
-    if driver.closed or any(name in sys.modules for name in GREEN_THREAD_MODULES):
-        return None
-    return driver
+        return False
+    return not driver.closed and not any(name in sys.modules for name in GREEN_THREAD_MODULES)
 
 
 def needs_plain_begin(driver: Any) -> bool:

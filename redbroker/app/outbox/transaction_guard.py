@@ -15,7 +15,7 @@ from typing import Any
 
 from redbroker.app.outbox.database import describe_error
 from redbroker.app.outbox.dialects import execute, fill_in_arguments, get_dialect, is_of_django
-from redbroker.app.outbox.libpq import IDLE, execute_in_libpq, find_psycopg, needs_plain_begin
+from redbroker.app.outbox.libpq import IDLE, can_use_libpq, execute_in_libpq, get_driver, needs_plain_begin
 from redbroker.app.outbox.sqlalchemy_internals import raise_as_own_error, wrap_statements
 
 log = logging.getLogger("redbroker.app.outbox.inbox")
@@ -54,13 +54,13 @@ def set_mark(connection: Any) -> None:
 
 def can_begin_with_mark(connection: Any) -> bool:
     """Return whether `begin_with_mark` works."""
-    driver = _find_driver(connection)
-    return driver is not None and needs_plain_begin(driver)
+    return _may_execute_directly(connection) and needs_plain_begin(get_driver(connection))
 
 
 def begin_with_mark(connection: Any, insert: str, arguments: Sequence[int | str]) -> bool:
     """Begin a transaction, set its mark and run an INSERT, in one round trip. Return whether it has stored a row."""
-    return bool(_execute(connection, f"BEGIN; {SET_MARK['postgresql']}; {fill_in_arguments(insert, arguments)}"))
+    sql = f"BEGIN; {SET_MARK['postgresql']}; {fill_in_arguments(insert, arguments)}"
+    return _execute_directly(connection, sql) > 0
 
 
 def remove_mark(connection: Any) -> None:
@@ -76,12 +76,16 @@ def remove_mark(connection: Any) -> None:
         raise
 
 
-def _execute(connection: Any, sql: str) -> int | None:
-    """Run SQL in libpq if possible, and then return the number of changed rows. Raises the library's errors."""
-    driver = _find_driver(connection)
-    if driver is None:
+def _execute(connection: Any, sql: str) -> None:
+    if _may_execute_directly(connection):
+        _execute_directly(connection, sql)
+    else:
         execute(connection, sql)
-        return None
+
+
+def _execute_directly(connection: Any, sql: str) -> int:
+    """Run SQL in libpq, and return the number of changed rows. Raises the errors of Django or SQLAlchemy."""
+    driver = get_driver(connection)
     if is_of_django(connection):
         with connection.wrap_database_errors:
             return execute_in_libpq(driver, sql)
@@ -92,11 +96,9 @@ def _execute(connection: Any, sql: str) -> int | None:
         raise
 
 
-def _find_driver(connection: Any) -> Any:
-    """Return the connection of psycopg if statements may bypass Django or SQLAlchemy, else None."""
-    if not _is_usable(connection) or _has_statement_hooks(connection):
-        return None
-    return find_psycopg(connection)
+def _may_execute_directly(connection: Any) -> bool:
+    """Return whether statements may bypass Django or SQLAlchemy."""
+    return _is_usable(connection) and can_use_libpq(get_driver(connection)) and not _has_statement_hooks(connection)
 
 
 def _has_statement_hooks(connection: Any) -> bool:

@@ -15,8 +15,8 @@ import pytest
 import sqlalchemy as sa
 
 from redbroker import Context, RedBroker
-from redbroker.app.outbox.libpq import find_psycopg
-from redbroker.app.outbox.transaction_guard import begin_with_mark, remove_mark
+from redbroker.app.outbox.libpq import can_use_libpq
+from redbroker.app.outbox.transaction_guard import begin_with_mark, can_begin_with_mark, remove_mark
 from tests.support.outbox_service import column, django_database
 
 INSERT = sa.text("INSERT INTO invoices (number) VALUES (1)")
@@ -113,6 +113,14 @@ def test_django_counts_all_statements(url: sa.URL, engine: sa.Engine) -> None:
     subprocess.run([sys.executable, "-c", DJANGO_TEST, json.dumps(django_database(url))], check=True, timeout=120)
 
 
+def test_an_event_stays_new_if_another_thread_adds_a_hook_meanwhile(engine: sa.Engine) -> None:
+    with engine.begin() as db:
+        assert can_begin_with_mark(db)
+        sa.event.listen(engine, "before_cursor_execute", lambda *_: None)
+        assert begin_with_mark(db, INSERT_ROW, ("a", 1))
+        remove_mark(db)
+
+
 def test_an_error_is_that_of_sqlalchemy_and_keeps_the_connection(engine: sa.Engine) -> None:
     with engine.begin() as db:
         db.exec_driver_sql("DROP TABLE redbroker_inbox")
@@ -136,6 +144,6 @@ def test_a_lost_connection_is_replaced_and_names_its_cause(engine: sa.Engine) ->
 
 def test_green_threads_are_not_blocked(engine: sa.Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     with engine.connect() as db:
-        assert find_psycopg(db) is db.connection.driver_connection
+        assert can_use_libpq(db.connection.driver_connection)
         monkeypatch.setitem(sys.modules, "gevent.monkey", ModuleType("gevent.monkey"))
-        assert find_psycopg(db) is None
+        assert not can_use_libpq(db.connection.driver_connection)
