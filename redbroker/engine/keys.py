@@ -130,7 +130,7 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
 
     task         hash     epoch      grows with each owner           owner      <client id>@<host>:<process>
                           commit     number of the last commit       time       stream time
-                          producer   producer id of the outputs
+                          producer   producer id of the outputs      mark       until the next commit, see mark_task.lua
                           seen       largest time of a record        cause      "<time> <the record that has it>"
                           partitioner              which explains its keys, see streams/advice/partitioners.py
                           noted <lookup> joined    time of the latest record that it has joined, for warnings

@@ -10,12 +10,15 @@ import itertools
 import random
 import re
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 
 from redbroker import RedBroker
 from redbroker.client.connection import Connection
+from redbroker.streams.run.batch_size import BatchSize
+from redbroker.streams.run.outputs.delivery import Delivery
 from tests.client.conftest import connection as connection
 from tests.support.reading import FIRST, orders
 from tests.support.repetitions import seeds
@@ -28,6 +31,7 @@ from tests.system.test_handlers_after_truncation import read_all, send
 pytestmark = [pytest.mark.slow, pytest.mark.virtual_time]
 
 INPUT = "*{orders:0}*"
+OUTPUT = "*{invoices:0}*"
 TASKS = "*{s:billing:*"
 SETTLED_S = 15
 
@@ -117,6 +121,96 @@ async def test_an_idle_task_makes_the_results_again_that_redis_has_lost(
         await assert_one_invoice_each(connection)
 
 
+def surround_next_delivery(
+    monkeypatch: pytest.MonkeyPatch, before: Callable[[], object], after: Callable[[], object], delay_s: float = 0
+) -> None:
+    """Delay the next outputs of a task, and call functions just before and after they are appended."""
+    append = Delivery._append
+
+    async def append_once(delivery: Delivery, batches: Any) -> Any:
+        monkeypatch.setattr(Delivery, "_append", append)
+        await asyncio.sleep(delay_s)
+        before()
+        errors = await append(delivery, batches)
+        after()
+        return errors
+
+    monkeypatch.setattr(Delivery, "_append", append_once)
+
+
+@pytest.mark.parametrize("script_count", range(3))
+@pytest.mark.parametrize("earlier_count", [0, 1], ids=["first", "later"])
+async def test_outputs_are_sent_again_after_a_snapshot_from_between_their_commit_and_their_delivery(
+    valkey: VirtualRedis, connection: Connection, monkeypatch: pytest.MonkeyPatch, earlier_count: int, script_count: int
+) -> None:
+    await orders(connection)
+    async with billing(valkey.url):
+        await send(connection, "earlier", earlier_count)
+        await asyncio.sleep(2)
+        snapshot = Snapshot(valkey)
+        surround_next_delivery(
+            monkeypatch, snapshot.take, lambda: after_scripts(valkey, script_count, snapshot.restore)
+        )
+        await send(connection, "in the outbox", 1)
+        await asyncio.sleep(SETTLED_S)
+        await assert_one_invoice_each(connection)
+
+
+@pytest.mark.parametrize("lost", [EVERYTHING, OUTPUT], ids=["everything", "output"])
+@pytest.mark.parametrize("earlier_count", [0, 1], ids=["first", "later"])
+async def test_the_outputs_of_the_next_commit_do_not_overtake_lost_ones(
+    valkey: VirtualRedis, connection: Connection, monkeypatch: pytest.MonkeyPatch, earlier_count: int, lost: str
+) -> None:
+    await orders(connection)
+    async with billing(valkey.url):
+        await send(connection, "earlier", earlier_count)
+        await asyncio.sleep(2)
+        snapshot = Snapshot(valkey, lost)
+        surround_next_delivery(monkeypatch, snapshot.take, snapshot.restore, delay_s=1)
+        monkeypatch.setattr(BatchSize, "max_records", property(lambda _: 1, lambda *_: None), raising=False)
+        await send(connection, "one in each commit", 4)
+        await asyncio.sleep(SETTLED_S)
+    assert await read_all(connection, "invoices") == await read_all(connection, "orders")
+
+
+async def test_the_outputs_of_a_lost_commit_do_not_overtake_the_first_ones(
+    valkey: VirtualRedis, connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await orders(connection)
+    async with billing(valkey.url):
+        await asyncio.sleep(2)
+        snapshot = Snapshot(valkey)
+        for name, action in [("in the outbox", snapshot.take), ("lost", snapshot.restore)]:
+            surround_next_delivery(monkeypatch, action, lambda: None)
+            await send(connection, name, 1)
+            await asyncio.sleep(SETTLED_S)
+    assert await read_all(connection, "invoices") == ["in the outbox 0"]
+
+
+@pytest.mark.parametrize("forgets_producer", [False, True])
+async def test_outputs_that_a_restart_has_kept_are_not_sent_again(
+    valkey: VirtualRedis,
+    connection: Connection,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    forgets_producer: bool,
+) -> None:
+    def restart_soon() -> None:
+        if forgets_producer:
+            [key] = valkey.command("KEYS", f"{OUTPUT}producers")
+            valkey.command("DEL", key)
+        after_scripts(valkey, 1, Snapshot(valkey).restore)
+
+    await orders(connection)
+    async with billing(valkey.url):
+        await asyncio.sleep(2)
+        surround_next_delivery(monkeypatch, lambda: None, restart_soon)
+        await send(connection, "kept", 1)
+        await asyncio.sleep(SETTLED_S)
+    await assert_one_invoice_each(connection)
+    assert not caplog.text
+
+
 async def test_a_start_at_the_end_goes_back_to_a_truncation(valkey: VirtualRedis, connection: Connection) -> None:
     await orders(connection)
     snapshot = Snapshot(valkey, INPUT)
@@ -163,7 +257,7 @@ async def test_records_that_are_deleted_before_the_first_is_processed_are_report
     ("masters", "report"),
     [
         ([INPUT, TASKS], "invoices:0 has 2 outputs of a stream task whose commits Redis has lost"),
-        (["*{invoices:0}*"], "invoices:0 has lost records that this process has sent"),
+        ([OUTPUT], "invoices:0 has lost records that this process has sent"),
     ],
 )
 async def test_a_loss_that_cannot_be_repaired_is_reported(

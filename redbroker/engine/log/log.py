@@ -679,16 +679,19 @@ class Log:
         first_sequence, last_sequence, _offset = newest_batch.split(b":")
         return int(first_sequence), int(last_sequence)
 
-    async def expect_sequence(self, topic: Topic, partition_index: int, producer_id: int, sequence: int) -> None:
+    async def expect_sequence(
+        self, topic: Topic, partition_index: int, producer_id: int, sequence: int, *, only_if_unknown: bool = False
+    ) -> None:
         """Make a partition accept `sequence` as the next one of a producer, although its earlier batches are lost.
 
         This stores a made-up last batch that ends just before `sequence`. The epoch of the producer must be 0.
+        With `only_if_unknown`, nothing changes if the partition knows a batch of the producer.
         """
         key = self.partitions.get(topic, partition_index).keys.producers
         last_sequence = (sequence - 1) % (1 << 31)
         # The entry is `<epoch> <time> <first sequence>:<last sequence>:<offset>`, as lib/producers.lua stores it.
         entry = b"0 %d %d:%d:0" % (time.time(), last_sequence, last_sequence)
-        await self._storage.call(key, "HSET", key, b"%016x" % producer_id, entry)
+        await self._storage.call(key, "HSETNX" if only_if_unknown else "HSET", key, b"%016x" % producer_id, entry)
 
     async def claim(self, topic: Topic, partition_index: int, epoch: int, *, last: bool = False) -> tuple[int, int]:
         """Make the calling mirror the only one that may append to a partition, by beginning a new producer epoch.

@@ -66,6 +66,7 @@ end
 -- is true if the batch is a marker. `found` will be the state of the transaction here: 'new', 'open' or 'ended'.
 local step, token, number, name, writer, found, marks
 local notes_time = transaction == 'note-time'
+if notes_time then alone = '0' end -- a stream task that is unknown here first checks whether its batches are lost
 if transaction ~= '' and not notes_time then
   step, token, number, name = string.match(transaction, '^(%w+):?(%x*) (%d+) (.*)$')
   number, marks = tonumber(number), step == 'commit' or step == 'abort'

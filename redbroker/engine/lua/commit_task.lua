@@ -7,21 +7,25 @@
 -- `number` counts the commits of the task. Each `command` is the name of a Redis command, the position of its key in
 -- KEYS, the number of its arguments, and these arguments.
 --
+-- `mark` is empty, or what mark_task.lua has stored. If Redis has lost it, nothing changes, and the result is -1.
+--
 -- KEYS     task
--- ARGV     epoch number:int
+-- ARGV     epoch number:int mark
 -- REST     command
 -- RETURNS  stored
 -- ERRORS   PRODUCER_FENCED OUT_OF_ORDER_SEQUENCE_NUMBER
 -- USES     reject
 
-local stored_epoch, stored_number = unpack(redis.call('HMGET', task, 'epoch', 'commit'))
+local stored_epoch, stored_number, stored_mark = unpack(redis.call('HMGET', task, 'epoch', 'commit', 'mark'))
 if stored_epoch ~= epoch then
   return reject('PRODUCER_FENCED', 'another process owns this task now')
 end
 if tonumber(stored_number) ~= number - 1 and tonumber(stored_number) ~= number then
   return reject('OUT_OF_ORDER_SEQUENCE_NUMBER', 'Redis has lost commits of this task')
 end
+if mark ~= '' and mark ~= stored_mark and tonumber(stored_number) ~= number then return -1 end
 redis.call('HSET', task, 'commit', number)
+if stored_mark then redis.call('HDEL', task, 'mark') end
 if tonumber(stored_number) == number then return 0 end
 local position = REST
 while position <= #ARGV do

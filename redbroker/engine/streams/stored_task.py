@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -36,6 +36,8 @@ EXPLAIN_AFTER = 50
 """From so many attempts on, the log explains why a task waits."""
 LOST = frozenset({ErrorCode.PRODUCER_FENCED, ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER})
 """With these errors, the caller does not own the task any more, or must take it again."""
+MARK_IS_LOST = -1
+"""A result of commit_task.lua."""
 
 
 HasTooMany = Callable[[Sequence[Mapping[bytes, bytes | None]]], bool]
@@ -122,21 +124,33 @@ class StoredTask:
         stored_number = await self.storage.call(self.keys.task, "HGET", self.keys.task, "commit", fail_fast=True)
         return int(stored_number or 0) < confirmed_number
 
-    async def commit(self, changes: Changes) -> None:
+    async def commit(self, changes: Changes, check: Callable[[], Awaitable[None]] | None = None) -> None:
         """Store changes on as many copies as acks=all requires. Retries until that has succeeded.
 
         Raises PRODUCER_FENCED if another process owns the task, and OUT_OF_ORDER_SEQUENCE_NUMBER if a failover has lost
         commits. In both cases nothing is stored.
+
+        `check` raises if other keys forbid this commit, whose script can read only one hash slot. If Redis returns to
+        older data between the check and the commit, the check is repeated.
         """
         self.commit_number += 1
         keys = (self.keys.task, *changes.keys)
-        args = (self.epoch, self.commit_number, *changes.script_args)
+        mark = "" if check is None else f"{self.epoch} {self.commit_number}"
+        args = (self.epoch, self.commit_number, mark, *changes.script_args)
+        is_checked = False
         while True:
             replicas = self._durability.required_copies(topic=None, slot=self._slot) - 1
             try:
-                _, acked = await self.storage.run_acked(
+                if check is not None and not is_checked:
+                    await self.storage.run(script("mark_task"), (self.keys.task,), (self.epoch, mark))
+                    await check()
+                    is_checked = True
+                result, acked = await self.storage.run_acked(
                     self._commit_script, keys, args, replicas=replicas, timeout_ms=self._timeout_ms
                 )
+                if result == MARK_IS_LOST:
+                    is_checked = False
+                    continue
                 if acked >= replicas:
                     self._confirmed_number = self.commit_number
                     self.error = None

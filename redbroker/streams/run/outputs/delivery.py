@@ -15,7 +15,7 @@ import itertools
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.background import await_shielded
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -27,6 +27,7 @@ from redbroker.wire.records import BatchHeader, build_batch, iter_records, read_
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
+    from redbroker.engine.log.appends import Appended
     from redbroker.engine.metadata.topic import Topic
 
 
@@ -47,6 +48,15 @@ class TopicMissing(StateError):
 
     def __init__(self, topic: str) -> None:
         super().__init__(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, f"Topic {topic} was deleted.")
+
+
+class Receipt(NamedTuple):
+    """The newest batch that a partition has acknowledged. `delivered` is `Delivery.delivered` when it was sent."""
+
+    topic: Topic
+    header: BatchHeader
+    appended: Appended
+    delivered: int
 
 
 class Delivery:
@@ -70,8 +80,11 @@ class Delivery:
         self._leftover_count = 0  # entries of the previous owner, which it may have sent
         self._compared: set[TopicPartition] = set()  # see `_report_if_ahead`
         self._task: asyncio.Task[None] | None = None
+        self._receipts: dict[TopicPartition, Receipt] = {}
         self.delivered = 0
         """How many entries at the beginning of the outbox have reached their partitions."""
+        self.trimmed = 0
+        """How many of them a commit has deleted from the outbox."""
         self.error: KafkaError | None = None
         """The error because of which entries are being retried; None if there is none."""
 
@@ -109,6 +122,35 @@ class Delivery:
         """Stop delivering. The remaining entries stay in the outbox, where the next owner of the task finds them."""
         if self._task is not None:
             self._task.cancel()
+
+    async def check_delivered(self) -> None:
+        """Raise OUT_OF_ORDER_SEQUENCE_NUMBER if a partition has lost records that the outbox still has.
+
+        The task must then be taken again, which sends them. Raises other KafkaErrors if Redis does not respond.
+        """
+        partitions = [partition for partition, receipt in self._receipts.items() if receipt.delivered >= self.trimmed]
+        are_lost = await asyncio.gather(*map(self._has_lost_newest_batch, partitions))
+        if any(are_lost):
+            partition = partitions[are_lost.index(True)]
+            raise KafkaError(
+                ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, f"{partition} has lost outputs, which the task sends again."
+            )
+
+    async def _has_lost_newest_batch(self, partition: TopicPartition) -> bool:
+        """Return whether a restart or failover has removed the newest batch that a partition has acknowledged."""
+        topic, header, appended, _ = self._receipts[partition]
+        if self._engine.topics.by_id(topic.id) is None:  # it was deleted on purpose
+            return False
+        newest_range = await self._engine.log.load_last_sequences(topic, partition.partition, header.producer_id)
+        if newest_range is not None:
+            _, last_stored = newest_range
+            _, last_sent = get_sequence_range(header)
+            return measure_distance(last_stored, last_sent) > 0
+        # A partition also forgets producers whose records it still has. These would be stored twice.
+        [epoch_end] = await self._engine.log.epoch_end([(topic, partition.partition, appended.leader_epoch)])
+        if isinstance(epoch_end, KafkaError):
+            raise epoch_end
+        return epoch_end.end_offset < appended.base_offset + header.count
 
     async def _deliver(self, previous_task: asyncio.Task[None] | None) -> None:
         """Append the waiting entries to their partitions until none is left, with retries where that fails.
@@ -190,6 +232,7 @@ class Delivery:
                     raise result
                 errors.setdefault(partition, result)
             else:
+                self._receipts[partition] = Receipt(append.topic, append.header, result, self.delivered)
                 self._counts[partition.topic, SENT] += append.header.count
                 self._engine.lost_writes.watch(append.topic, append.partition).note_stored(result, append.header.count)
         return errors
@@ -248,6 +291,12 @@ class Delivery:
         producer_id = headers[0].producer_id
         newest_range = await self._engine.log.load_last_sequences(topic, partition.partition, producer_id)
         if newest_range is None:  # the partition knows no batch of this producer
+            first = headers[0].base_sequence
+            if first > 0:  # it has lost the earlier ones, or has only forgotten the producer
+                await self._refuse_repairable_gap()
+                await self._engine.log.expect_sequence(
+                    topic, partition.partition, producer_id, first, only_if_unknown=True
+                )
             return batches
         _, last_appended = newest_range
         for index, header in enumerate(headers):
@@ -257,9 +306,7 @@ class Delivery:
             # 0: this batch is the next one. Positive: records before it are lost. Negative: it begins with duplicates.
             gap = measure_distance(last_appended + 1, first)
             if gap > 0:
-                # If their commits are lost, too, the task makes these records again. They would count as duplicates.
-                if self._has_lost_commits is not None and await self._has_lost_commits():
-                    raise make_lost_commits_error()
+                await self._refuse_repairable_gap()
                 log.error(
                     "%s has lost up to %d records of a stream task in a restart or failover. Fix: see durability in"
                     " the documentation, min.insync.replicas is too low.",
@@ -273,6 +320,15 @@ class Delivery:
                 # The partition has a part of this batch: a task that lost commits has made the same records again.
                 return [drop_first_records(batches[index], count=-gap), *batches[index + 1 :]]
         return []
+
+    async def _refuse_repairable_gap(self) -> None:
+        """Raise OUT_OF_ORDER_SEQUENCE_NUMBER if the task can make or send lost records again once it is taken again.
+
+        After a later batch, they would count as duplicates.
+        """
+        if self._has_lost_commits is not None and await self._has_lost_commits():
+            raise make_lost_commits_error()
+        await self.check_delivered()
 
 
 def get_sequence_range(header: BatchHeader) -> tuple[int, int]:

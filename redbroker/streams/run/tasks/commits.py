@@ -68,7 +68,6 @@ class Commits:
         self.time_ms = -1
         self.wanted_ms = -1
         self._entry_count = 0  # how many entries the outbox has had since this process took the task
-        self._trimmed_count = 0  # how many of them are deleted
         self._undelivered: deque[UndeliveredCommit] = deque()
 
     async def take(self, owner: str, producer_id: int) -> Mapping[str, bytes]:
@@ -107,7 +106,7 @@ class Commits:
     @property
     def can_trim(self) -> bool:
         """Whether the outbox has entries that are delivered."""
-        return self._delivery.delivered > self._trimmed_count
+        return self._delivery.delivered > self._delivery.trimmed
 
     async def store(
         self,
@@ -137,8 +136,8 @@ class Commits:
         changes = Changes()
         delivered = self._delivery.delivered
         # The outbox is a Redis list of outputs. Remove the entries that have reached their topics.
-        if delivered > self._trimmed_count:
-            changes.add("LTRIM", self._keys.outbox, [delivered - self._trimmed_count, -1])
+        if delivered > self._delivery.trimmed:
+            changes.add("LTRIM", self._keys.outbox, [delivered - self._delivery.trimmed, -1])
         for state in self._states.values():
             state.save(changes)
         self.time_ms = time.now_ms
@@ -190,8 +189,11 @@ class Commits:
         self, changes: Changes, entries: list[bytes], trimmed_count: int, positions: Mapping[str, Position]
     ) -> None:
         """Send a commit to Redis. Once it is stored, notify all state, and begin to deliver its outbox `entries`."""
-        await self._stored.commit(changes)
-        self._trimmed_count = trimmed_count
+        # Redis may have returned to a snapshot from between a commit and its delivery. It then lacks no commit, and
+        # the entries that this one deletes are all that is left of their records.
+        is_trimming = trimmed_count > self._delivery.trimmed
+        await self._stored.commit(changes, check=self._delivery.check_delivered if is_trimming else None)
+        self._delivery.trimmed = trimmed_count
         self.positions = positions
         for state in self._states.values():
             state.saved()

@@ -75,6 +75,15 @@ async def test_a_partition_that_lost_records_continues(engine: Engine, caplog: p
     assert "has lost up to 2 records" in caplog.text
 
 
+async def test_two_processes_continue_in_a_partition_that_has_forgotten_the_task(
+    engine: Engine, caplog: pytest.LogCaptureFixture
+) -> None:
+    outbox = entries((5, 6), (7, 9))
+    await delivered(engine, outbox, outbox)
+    assert await numbers(engine) == list(range(5, 10))
+    assert "has lost up to" not in caplog.text
+
+
 async def test_sequences_begin_again_at_zero(engine: Engine) -> None:
     last = (1 << 31) - 1
     records = [Record(place, 1, None, b"%d" % place) for place in range(4)]

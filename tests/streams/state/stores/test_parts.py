@@ -209,9 +209,9 @@ def traffic(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         sizes.extend(len(each or b"") for each in reply if command[0] == "HMGET")
         return reply
 
-    async def write(self: StoredTask, changes: Changes) -> None:
+    async def write(self: StoredTask, changes: Changes, check: Any) -> None:
         sizes.extend(len(each) for each in changes.script_args if isinstance(each, bytes))
-        await commit(self, changes)
+        await commit(self, changes, check)
 
     monkeypatch.setattr(StateReads, "call", read)
     monkeypatch.setattr(StoredTask, "commit", write)
