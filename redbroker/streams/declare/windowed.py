@@ -493,7 +493,7 @@ class Windowed(Flow[K, V], Generic[To, K, V]):
             retention_ms=self._retention_ms or 0,
             late_topic=self._late_topic,
             tombstones=WindowTombstones(name, update, takes_none=takes_none, warns=summary is None),
-            uses_value=operation in ("reduce", "aggregate"),
+            operation=operation,
         )
 
         def make(task: TaskContext) -> Operator:

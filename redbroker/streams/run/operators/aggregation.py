@@ -6,6 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from redbroker.streams.run.functions import copy_if_mutable
+from redbroker.streams.state.values.copies import copy_data
+
 if TYPE_CHECKING:
     from redbroker.streams.run.operators.window_tombstones import WindowTombstones
     from redbroker.streams.state.values.serdes import Serde
@@ -25,7 +28,7 @@ class Aggregation:
     retention_ms   how long a window is kept at least; see `Grouped.windowed_by`
     late_topic     the topic for late records
     tombstones     decides about records without a value, except in sliding windows, which always skip them
-    uses_value     `update` passes the value to a function of the application, which may change it
+    operation      the method that has declared it, such as `sum`
     """
 
     store: str
@@ -39,4 +42,30 @@ class Aggregation:
     retention_ms: int
     late_topic: str | None
     tombstones: WindowTombstones
-    uses_value: bool = True
+    operation: str = "aggregate"
+
+    def make_overlapping_update(self) -> Callable[[Any, Any, Any], Any]:
+        """Return an `update` for records that are in several windows. No window sees what it changes for another.
+
+        Make a new one for each batch: it recognizes a record by the identities of its key and value.
+        """
+        update = self.update
+        if self.operation == "count":
+            return update
+        if self.operation == "top":
+            return lambda key, value, aggregate: update(copy_data(key), copy_data(value), aggregate)
+        if self.operation in ("reduce", "aggregate"):
+            return lambda key, value, aggregate: update(copy_data(key), copy_if_mutable(value), aggregate)
+
+        # The others need no copy for each window, because one call of the application's function is enough.
+        merge = self.merge
+        states: dict[tuple[int, int], Any] = {}
+
+        def merge_state(key: Any, value: Any, aggregate: Any) -> Any:
+            identity = id(key), id(value)
+            if identity not in states:
+                own_value = value if self.late_topic is None else copy_data(value)
+                states[identity] = update(copy_data(key), own_value, self.initial())
+            return merge(key, aggregate, states[identity])
+
+        return merge_state

@@ -15,7 +15,6 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any
 
-from redbroker.streams.run.functions import copy_if_mutable
 from redbroker.streams.run.operators.key_windows import Change, KeyWindows
 from redbroker.streams.state.stores.key_window import KeyWindow, get_start_ms
 
@@ -36,8 +35,8 @@ class Sliding(KeyWindows):
         # A record that is not late needs the windows that begin up to twice the difference before it.
         super().__init__(task, aggregation, close_ms=close_ms, keep_ms=close_ms + 2 * size_ms)
         self._size_ms = size_ms
-        self._uses_value = aggregation.uses_value
-        if aggregation.uses_value:  # a count is never None
+        self._make_update = aggregation.make_overlapping_update
+        if aggregation.operation in ("reduce", "aggregate"):  # a count is never None
             self._emptied = task.state.get_emptied_windows(aggregation.store)
 
     def add(
@@ -53,6 +52,7 @@ class Sliding(KeyWindows):
         first = bisect_left(windows, time_ms - 2 * self._size_ms, key=get_start_ms)
         last = bisect_right(windows, time_ms + 1, lo=first, key=get_start_ms)
         nearby = {window.start_ms: window for window in windows[first:last]}  # the record needs no others
+        self._update = self._make_update()
         addition = Addition(
             self, nearby, key=key, value=value, time_ms=time_ms, earliest_open_end_ms=earliest_open_end_ms
         )
@@ -69,8 +69,6 @@ class Sliding(KeyWindows):
         None stands for an empty window.
         """
         aggregate = self._initial() if window is None or window.data is None else self._value.decode(window.data)
-        if self._uses_value:  # the function may change the value, which the record's other windows need, too
-            value = copy_if_mutable(value)
         aggregate = self._update(key, value, aggregate)
         return aggregate, self._value.encode(aggregate)
 

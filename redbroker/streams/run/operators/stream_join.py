@@ -25,6 +25,7 @@ from redbroker.streams.state.records import Records
 from redbroker.streams.state.stores import parts
 from redbroker.streams.state.stores.parts import ENTRY_HEADER, FLAG_OFFSET, TO_VALUES
 from redbroker.streams.state.stores.store import TIME
+from redbroker.streams.state.values.copies import copy_data
 
 if TYPE_CHECKING:
     from redbroker.streams.plan.joins import How, JoinWindow
@@ -266,7 +267,7 @@ class StreamJoin(Operator):
             data = side.value.encode(value) or b""
             is_immutable = type(value) in IMMUTABLE_TYPES
             if key is None:
-                results.append((None, side.join(None, value, None), time_ms, headers, now_ms))
+                results.append((None, side.join(None, copy_data(value), None), time_ms, headers, now_ms))
                 continue
             other = self._right if side.is_left else self._left
             first_ms = time_ms - side.before_ms
@@ -288,7 +289,7 @@ class StreamJoin(Operator):
                     await asyncio.sleep(0)
             for other_ms, partner in partners:
                 own_value = value if is_immutable else side.value.decode(data)  # the joiner may change it
-                joined = side.join(key, own_value, other.value.decode(partner))
+                joined = side.join(copy_data(key), own_value, other.value.decode(partner))
                 results.append((key, joined, max(time_ms, other_ms), headers, now_ms))
             is_unmatched = side.is_outer and not partners
             if is_unmatched and time_ms + side.open_ms < closing_ms:

@@ -8,7 +8,6 @@ from collections.abc import Callable, Sequence
 from itertools import compress
 from typing import TYPE_CHECKING, Any
 
-from redbroker.streams.run.functions import IMMUTABLE_TYPES, copy_if_mutable
 from redbroker.streams.run.operator import Operator
 from redbroker.streams.run.operators.late import LateRecords
 from redbroker.streams.run.operators.window_tombstones import REFUSED
@@ -48,8 +47,7 @@ class TimeWindowAggregate(Operator):
         self._key = aggregation.key
         self._value = aggregation.result
         self._initial = aggregation.initial
-        self._update = aggregation.update
-        self._shares_values = aggregation.uses_value and windows.advance_ms < windows.size_ms
+        self._aggregation = aggregation
         self._tombstones = aggregation.tombstones
         self._retention_ms = aggregation.retention_ms
 
@@ -99,15 +97,11 @@ class TimeWindowAggregate(Operator):
         """Add the record `indexes[i]` to the window that begins at `starts[i]`, for each i."""
         raise NotImplementedError
 
-    def _choose_update(self, values: Sequence[Any]) -> Callable[[Any, Any, Any], Any]:
-        """Return the `update` for a batch. If windows overlap, it gives each one its own copy of a mutable value.
-
-        The application's function may change the value, or return it as the aggregate.
-        """
-        update = self._update
-        if not self._shares_values or IMMUTABLE_TYPES.issuperset(map(type, values)):
-            return update
-        return lambda key, value, aggregate: update(key, copy_if_mutable(value), aggregate)
+    def _choose_update(self) -> Callable[[Any, Any, Any], Any]:
+        """Return the `update` for one batch."""
+        if self.windows.advance_ms < self.windows.size_ms:
+            return self._aggregation.make_overlapping_update()
+        return self._aggregation.update
 
     def _count_refused(self, indexes: set[int]) -> None:
         """Count the tombstones with these indexes as skipped: once each, however many windows they have."""
@@ -151,7 +145,7 @@ class TimeWindowUpdates(TimeWindowAggregate):
         keys = records.keys
         values = records.values
         times_ms = records.times_ms
-        update = self._choose_update(values)
+        update = self._choose_update()
         fields: list[Any] = self._key.encode_all(keys)
         windows = await self._load_windows(fields, starts, indexes)
         ends = {start: self.windows.end_ms(start) for start in windows}
@@ -226,7 +220,7 @@ class FinalTimeWindows(TimeWindowAggregate):
         values = records.values
         times_ms = records.times_ms
         initial = self._initial
-        update = self._choose_update(values)
+        update = self._choose_update()
         fields: list[Any] = self._key.encode_all(keys)
         refused_indexes: set[int] = set()
         for window, window_indexes in (await self._load_windows(fields, starts, indexes)).values():

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -29,6 +29,7 @@ from redbroker.streams.run.operators.table_join import TableJoin
 from redbroker.streams.run.operators.table_lookup import TableLookup
 from redbroker.streams.run.operators.table_source import TableSource
 from redbroker.streams.run.operators.time_windows import FinalTimeWindows, TimeWindowAggregate, TimeWindowUpdates
+from redbroker.streams.run.tasks.forks import Link, plan_links
 from redbroker.streams.state.records import Records
 from redbroker.streams.state.stores.journal import Journal, JournalView, assign_positions, get_positions
 
@@ -58,10 +59,9 @@ PortRecords = tuple[str, Records]
 
 
 class Edge(NamedTuple):
-    """Where results go: to the method `port` of the operator of `node`, with `shift` added to their positions."""
+    """Where results go: over `link`, with `shift` added to their positions."""
 
-    node: Node
-    port: str
+    link: Link
     shift: int
 
 
@@ -87,13 +87,14 @@ class MixedBatches:
         # A position says when a record would be processed one by one. Then each child of a node would finish a record
         # before the next child gets it. So each child's positions are shifted by those that earlier children need.
         position_counts = dict.fromkeys(operators, 1)  # how many positions the results of one record need after a node
+        links = plan_links(operators, is_in_order=False)
         for node in reversed(list(operators)):
             if node in before_meeting or len(node.parents) > 1:
                 self._edges[node] = []
                 used_positions = 0
-                for child, port in _list_children(node, operators):
-                    self._edges[node].append(Edge(child, port, shift=used_positions if node in before_meeting else 0))
-                    used_positions += position_counts[child]
+                for link in links[node]:
+                    self._edges[node].append(Edge(link, shift=used_positions if node in before_meeting else 0))
+                    used_positions += position_counts[link.child]
                 position_counts[node] = max(1, used_positions)
             operator = operators[node]
             if isinstance(operator, TableJoin):
@@ -208,12 +209,12 @@ class MixedBatches:
 
         def make_collector(edge: Edge) -> Callable[[Records], Awaitable[None]]:
             async def collect(records: Records) -> None:
-                self._task.batch.expect_results(edge.node.name, len(records.keys))
-                self._task.counts.add(edge.node.name, "records", len(records.keys))
+                self._task.batch.expect_results(edge.link.child.name, len(records.keys))
+                self._task.counts.add(edge.link.child.name, "records", len(records.keys))
                 self._journal.record_writes(records)
                 if shift := edge.shift:
                     records = assign_positions(records, [position + shift for position in get_positions(records)])
-                waiting[edge.node].append((edge.port, records))
+                waiting[edge.link.child].append((edge.link.port, edge.link.copy(records)))
 
             return collect
 
@@ -305,11 +306,3 @@ def merge_by_position(arrivals: Sequence[PortRecords]) -> tuple[Records, list[st
     positions = get_positions(all_records)
     indexes = sorted(range(len(ports)), key=positions.__getitem__)
     return all_records.select_at(indexes), [ports[index] for index in indexes]
-
-
-def _list_children(node: Node, nodes: Iterable[Node]) -> list[tuple[Node, str]]:
-    """Return the nodes that get the records of `node`, each with its port. One can be there with two ports."""
-    children = []
-    for child in nodes:
-        children += [(child, port) for parent, port in zip(child.parents, child.ports, strict=False) if parent is node]
-    return children

@@ -19,6 +19,7 @@ from redbroker.streams.run.operators.sink import Sink
 from redbroker.streams.run.operators.table_join import TableJoin
 from redbroker.streams.run.tasks.diamonds import connect_diamonds
 from redbroker.streams.run.tasks.due_order import DueOrder
+from redbroker.streams.run.tasks.forks import connect_forks
 from redbroker.streams.run.tasks.graces import Graces
 from redbroker.streams.run.tasks.held_results import HeldResults
 from redbroker.streams.run.tasks.mixed import MixedBatches
@@ -184,6 +185,7 @@ def _create_operators(
                 setattr(operator, port, task.references.wrap_changes(parent, getattr(operator, port)))
             operators[parent].next.append(_wrap_with_counting(getattr(operator, port), node.name, task))
             children[parent].append(node)
+    connect_forks(operators)
     connect_diamonds(operators, children)
     return operators
 
