@@ -11,7 +11,7 @@ from typing import NamedTuple
 import orjson
 
 from redbroker.base.advice import Advice, Finding
-from redbroker.streams.state.reference_data import MINUTE_MS, NEARNESS, TimeSpan
+from redbroker.streams.state.reference_data import MINUTE_MS, TimeSpan
 from redbroker.streams.state.timestamps import format_time
 
 UNMATCHED_MIN = 20
@@ -106,7 +106,7 @@ def explain_misses(join: str, misses: Misses, facts: JoinFacts, *, is_left_join:
 def _is_mostly_before(events: TimeSpan, first_row_ms: int) -> bool:
     """Return whether nearly all of the time that the events cover is before the first row, and more than a moment."""
     before_ms = first_row_ms - events.first_ms
-    return before_ms > max(MINUTE_MS, NEARNESS * (events.last_ms - first_row_ms))
+    return before_ms > max(MINUTE_MS, 10 * (events.last_ms - first_row_ms))
 
 
 def _describe_form(key: bytes) -> str:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple
@@ -31,7 +32,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(get_earlier_logger_name(__name__))
 
-POLL_S = 0.05
+POLL_MIN_S = 0.002
+POLL_MAX_S = 0.05
 WARN_S = 10.0
 
 
@@ -52,8 +54,8 @@ class GlobalTable(NamedTuple, Generic[K, V]):
 class GlobalRows(RowLookup):
     """Reads a global table in a task. `on(key, value)` returns the key of the row for a record.
 
-    The first read waits until the table has everything that its topic contains at this time. So the first records are
-    joined with a complete table.
+    A record sees each row that was stored before it. So after the task has fetched records, the next read waits until
+    the table has all that its topic contains. The table's own tasks wait for no others, so there is no deadlock.
     """
 
     def __init__(
@@ -66,7 +68,9 @@ class GlobalRows(RowLookup):
         self._join = join
         self._on = on
         self._are_keys_checked = False
-        self._is_complete = False
+        self._task = task
+        self._covered_fetch_count = -1
+        self._task_offsets: dict[int, int] = {}  # by partition: how far the table was when that was last read
         self._table = table
         self._stores = Stores(task.engine, task.application_id, task.plan, task.reads)
         self._query = Query(lambda: self._stores, table.store)
@@ -74,11 +78,12 @@ class GlobalRows(RowLookup):
     async def look_up(self, records: Records) -> list[Any]:
         """Read the row for each record from Redis; None if there is none.
 
-        The first call waits until the table is complete.
+        It first waits for the rows that were stored before these records.
         """
-        if not self._is_complete:
+        fetch_count = self._task.fetch_count
+        if fetch_count != self._covered_fetch_count:
             await self._wait_until_complete()
-            self._is_complete = True
+            self._covered_fetch_count = fetch_count
         row_keys = call_for_each_row(self._on, records.keys, records.values)
         rows = await self._query.get_each(row_keys)
         if not self._are_keys_checked:
@@ -106,36 +111,41 @@ class GlobalRows(RowLookup):
     async def _wait_until_complete(self) -> None:
         """Wait until the table's tasks have processed all that its topic has now. Logs a warning every `WARN_S`."""
         tasks = (await self._stores.find(self._table.store)).tasks
-        end_offsets = []
-        for partition in range(len(tasks)):
-            end_offset = await self._load_end_offset(partition)
-            end_offsets.append(end_offset)
+        awaited_ends = dict.fromkeys(range(len(tasks)), math.inf)
         next_warning_s = time.monotonic() + WARN_S
+        delay_s = POLL_MIN_S
         while True:
-            behind_count = 0
-            for task, end_offset in zip(tasks, end_offsets, strict=True):
-                if await self._load_task_offset(task) < end_offset:
-                    behind_count += 1
-            if not behind_count:
+            awaited_ends = await self._find_unreached(tasks, awaited_ends)
+            if not awaited_ends:
                 return
             if time.monotonic() > next_warning_s:
                 log.warning(
                     "A join waits for the global table %s: %d of its %d partitions are not processed yet.",
                     self._table.topic,
-                    behind_count,
+                    len(awaited_ends),
                     len(tasks),
                 )
                 next_warning_s += WARN_S
-            await asyncio.sleep(POLL_S)
+            await asyncio.sleep(delay_s)
+            delay_s = min(2 * delay_s, POLL_MAX_S)
 
-    async def _load_end_offset(self, partition: int) -> int:
-        """Return the last stable offset of a partition of the table's topic, which is created if it is missing."""
+    async def _find_unreached(self, tasks: list[TaskKeys], ends: dict[int, float]) -> dict[int, float]:
+        """Return those `ends`, by partition, that the table has not reached, or whose log cannot be read now.
+
+        Each is lowered to the end of its log, because a failover can lose records.
+        """
         engine = self._stores.engine
         topic = await engine.topics.ensure(self._table.topic)
-        [bounds] = await engine.log.bounds([(topic, partition)])
-        if isinstance(bounds, KafkaError):
-            raise bounds
-        return bounds.last_stable_offset
+        all_bounds = await engine.log.bounds([(topic, partition) for partition in ends])
+        changed = {}
+        for (partition, end), bounds in zip(ends.items(), all_bounds, strict=True):
+            if isinstance(bounds, KafkaError):
+                changed[partition] = end
+            elif bounds.last_stable_offset != self._task_offsets.get(partition):
+                changed[partition] = min(end, bounds.last_stable_offset)
+        offsets = await asyncio.gather(*(self._load_task_offset(tasks[partition]) for partition in changed))
+        self._task_offsets.update(zip(changed, offsets, strict=True))
+        return {partition: end for partition, end in changed.items() if self._task_offsets[partition] < end}
 
     async def _load_task_offset(self, task: TaskKeys) -> int:
         """Return the offset up to which a task of the table has committed; 0 before its first commit."""

@@ -172,11 +172,17 @@ class Node(Freezable):
 
 
 class Reference(NamedTuple):
-    """The topics of the application from which a source has its rows, and those with the events that join them."""
+    """The topics of the application from which a source has its rows, and those with the events that join them.
+
+    event_inputs   the topics from which its own task gets these events. They can be internal
+    is_passed_on   its task also sends the rows to other tasks
+    """
 
     row_topics: tuple[str, ...]
     event_topics: tuple[str, ...]
     events_have_timestamp: bool
+    event_inputs: tuple[str, ...]
+    is_passed_on: bool
 
 
 class InternalTopic(NamedTuple):
@@ -202,6 +208,7 @@ class Source(Freezable):
     meets_own_keys    planned: whether its records meet those that the app has partitioned
     priority          planned: among records with the same time, the higher one comes first
     reference         planned: set if it has rows that can be reference data for the events of its task
+    passes_origin     planned: whether a task downstream needs to know when its records were sent, for reference data
     on_failure, dlq   what happens to a record that cannot be processed, see `RedBroker.stream`
     is_global         whether it feeds a global table. Joins wait until that table is complete, so their own tasks must
                       not read the topic
@@ -220,6 +227,7 @@ class Source(Freezable):
     depends_on_order: bool = False
     meets_own_keys: bool = False
     reference: Reference | None = None
+    passes_origin: bool = False
     on_failure: OnFailure = "raise"
     dlq: str | None = None
     is_global: bool = False

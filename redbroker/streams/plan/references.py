@@ -17,7 +17,7 @@ from functools import partial
 from operator import attrgetter
 from typing import TYPE_CHECKING
 
-from redbroker.streams.plan.lookups import list_in_task
+from redbroker.streams.plan.lookups import list_in_task, list_sources
 from redbroker.streams.plan.nodes import Node, Reference, Source
 
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def mark_references(plan: Plan) -> Plan:
-    """Set `Node.has_only_rows`, and `Source.reference` for each topic with rows that meet events in its task."""
+    """Set `Node.has_only_rows`, `Source.passes_origin`, and `Source.reference` where rows meet events in a task."""
     time_users = [node for node in plan.nodes if node.depends_on_time or node.arguments.get("history")]
     event_nodes = _walk_back(plan, time_users, partial(_list_event_parents, plan))
     joins = [node for node in plan.nodes if node in event_nodes and _find_table_side(plan, node) is not None]
@@ -33,12 +33,23 @@ def mark_references(plan: Plan) -> Plan:
     row_nodes = [node for node in _walk_back(plan, tables) if _has_only_rows(plan, node, event_nodes)]
     row_sources = [source for source in plan.sources.values() if source.node in row_nodes]
     sources = [replace(source, reference=_describe_reference(plan, source, joins)) for source in row_sources]
+    senders = _find_event_senders(plan, filter(None, (source.reference for source in sources)))
+    sources += [replace(source, passes_origin=True) for source in plan.sources.values() if source.node in senders]
     return plan.with_changes(nodes=[replace(node, has_only_rows=True) for node in row_nodes], sources=sources)
 
 
 def list_origins(plan: Plan, node: Node) -> list[Source]:
     """Return the topics of the application whose records cause the results of a node, through all tasks."""
     return _list_own_sources(plan, _walk_back(plan, [node]))
+
+
+def _find_event_senders(plan: Plan, references: Iterable[Reference]) -> set[Node]:
+    """Return the nodes of earlier tasks through which events with `timestamp=` come to these tables."""
+    sinks = []
+    for reference in references:
+        if reference.events_have_timestamp:
+            sinks += [plan.internal[topic].sink for topic in reference.event_inputs if topic in plan.internal]
+    return _walk_back(plan, sinks, partial(_list_event_parents, plan))
 
 
 def _has_only_rows(plan: Plan, node: Node, event_nodes: set[Node]) -> bool:
@@ -52,13 +63,17 @@ def _describe_reference(plan: Plan, source: Source, joins: Sequence[Node]) -> Re
         table = _find_table_side(plan, join)
         if table is not None and source.node in list_in_task(table):
             event_parents += _list_event_parents(plan, join)
-    events = _list_own_sources(plan, _walk_back(plan, event_parents, partial(_list_event_parents, plan)))
+    event_nodes = _walk_back(plan, event_parents, partial(_list_event_parents, plan))
+    events = _list_own_sources(plan, event_nodes)
     if not events:
         return None
+    inputs = [event_input for parent in event_parents for event_input in list_sources(plan, parent)]
     return Reference(
         row_topics=tuple(origin.topic for origin in list_origins(plan, source.node)),
         event_topics=tuple(origin.topic for origin in events),
         events_have_timestamp=any(origin.timestamp is not None for origin in events),
+        event_inputs=tuple(event_input.topic for event_input in inputs if event_input.node in event_nodes),
+        is_passed_on=any(source.node in list_in_task(topic.sink) for topic in plan.internal.values()),
     )
 
 

@@ -46,6 +46,7 @@ class TaskContext(Protocol):
     batch: BatchSize
     clock_ms: int
     counts: Counts
+    fetch_count: int  # how often records have arrived
     has_marks: bool
     left_out: Any  # a `LeftOut`, which knows the topology and so cannot be imported here
     outputs: Outputs

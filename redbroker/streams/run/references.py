@@ -4,7 +4,7 @@
     none yet              no               by time                  the later time of both rows
     one clock             yes              by time                  the later time of both rows
     reference data        no               by time                  the later time of both rows
-    …, and loaded later   no               before all older events  the time of the events
+    …, and loaded later   no               as they were sent        the time of the events
 
 Rows keep their timestamps, in stores and in topics. Tasks that have no events go by these timestamps as usual.
 """
@@ -19,14 +19,14 @@ import orjson
 
 from redbroker.base.errors import KafkaError
 from redbroker.streams.plan.lookups import list_in_task
-from redbroker.streams.run.time_spans import load_time_span
+from redbroker.streams.run.time_spans import find_load_end_ms, find_next_ms, load_time_span
 from redbroker.streams.state.reference_data import HOUR_MS, Verdict, judge_table
 from redbroker.streams.state.stores.view import TimedValue, View
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.engine.streams.stored_task import Changes
-    from redbroker.streams.plan.nodes import Node, Reference, Subtopology
+    from redbroker.streams.plan.nodes import Node, Reference, Source, Subtopology
     from redbroker.streams.state.records import Records
 
 AFTER_ALL_MS = 2**62
@@ -39,18 +39,29 @@ class WaitingRecords(Protocol):
 
     def __len__(self) -> int: ...
 
+    def get_latest_ms(self) -> int: ...
+
 
 class JudgedTable:
     """One topic of a task whose rows can be reference data.
 
     verdict    None until both rows and events exist
     dated_ms   the time of the latest row that has an event time, but has not moved the stream time
+
+    If it was loaded later, these are read from the topics, and are not stored:
+
+    load_end_ms     when its first load has ended. All events get the rows up to there
+    import_end_ms   just before the first event that has happened since; infinite while none is known
+    searched_ms     the time of the latest row that the task had when it last searched for that event
     """
 
     def __init__(self, reference: Reference, stored: bytes | None) -> None:
         self.reference = reference
         self.verdict: Verdict | None = None
         self.dated_ms = -1
+        self.load_end_ms = -1
+        self.import_end_ms = math.inf
+        self.searched_ms = -1
         if stored is not None:
             event_topics, verdict, dated_ms = orjson.loads(stored)
             if tuple(event_topics) == reference.event_topics:  # otherwise the app joins it with other events now
@@ -72,14 +83,30 @@ class JudgedTable:
         """Whether it was loaded after the events happened."""
         return self.verdict is not None and self.verdict.is_loaded_later
 
-    def comes_first(self, event_ms: int) -> bool:
-        """Return whether all its rows come before an event with this time."""
+    def is_loaded_after(self, event_ms: int) -> bool:
+        """Return whether it was loaded later, and an event with this time is older than its first row."""
         return self.verdict is not None and self.verdict.is_loaded_later and event_ms < self.verdict.loaded_ms
+
+    def goes_by_sending(self, row_ms: int) -> bool:
+        """Return whether a row can come before earlier events. Without `timestamp=`, that ends with the import."""
+        return self.is_loaded_later and (self.reference.events_have_timestamp or row_ms <= self.import_end_ms)
+
+    def compute_last_row_ms(self, sent_ms: int) -> float:
+        """Return the time up to which rows come before an event with this record timestamp.
+
+        A timestamp from before the table does not say when the event was sent. And a task that passes the rows on does
+        not know when the events of their readers were.
+        """
+        if self.is_loaded_after(sent_ms) or self.reference.is_passed_on:
+            return max(sent_ms, self.import_end_ms)
+        return max(sent_ms, self.load_end_ms)
 
     def has_event_time(self, row_ms: int) -> bool:
         """Return whether a row's timestamp is on the clock of the events, also if it is that of a merged topic."""
         if self.verdict is None:
             return not self.reference.events_have_timestamp or self.has_reached(row_ms)
+        if self.is_loaded_later:
+            return not self.goes_by_sending(row_ms)
         return row_ms < self.verdict.dated_until_ms or self.has_reached(row_ms)
 
     def has_reached(self, time_ms: int) -> bool:
@@ -111,24 +138,42 @@ class References:
             if source.reference is not None:
                 self.by_topic[source.topic] = JudgedTable(source.reference, fields.get(f"reference {source.topic}"))
         self._saved = {topic: table.encode() for topic, table in self.by_topic.items()}
-        self._are_judged = all(table.verdict is not None for table in self.by_topic.values())
 
-    async def judge(self, inputs: Mapping[str, WaitingRecords], clock_ms: int, seen_ms: int) -> bool:
+    async def judge(self, inputs: Mapping[str, WaitingRecords], seen_ms: int) -> bool:
         """Judge the tables that have rows, if events exist. Return whether the task may take its next records now."""
-        if self._are_judged or not any(map(len, inputs.values())):
+        if not self.by_topic or not any(map(len, inputs.values())):
             return True
         had_events = self._has_events(inputs)
-        has_processed_events = any(inputs[topic].offset for topic in inputs if topic not in self.by_topic)
-        processed_ms = seen_ms if has_processed_events else -1
         try:
             for table in self._list_unjudged(inputs):
-                table.verdict = await self._load_verdict(table.reference, clock_ms, processed_ms)
+                table.verdict = await self._load_verdict(table.reference)
                 if table.verdict is None and had_events:  # retention has emptied a topic upstream
                     table.verdict = Verdict(is_reference=table.reference.events_have_timestamp)
+            for topic, table in self.by_topic.items():
+                if table.is_loaded_later and len(inputs[topic]):
+                    await self._find_ends(table, inputs[topic].get_latest_ms(), seen_ms)
         except KafkaError:
             return False
-        self._are_judged = all(table.verdict is not None for table in self.by_topic.values())
         return not (self._has_events(inputs) and self._list_unjudged(inputs))  # both can have arrived meanwhile
+
+    async def _find_ends(self, table: JudgedTable, row_ms: int, seen_ms: int) -> None:
+        """Find where the first load and the import end, as far as the waiting rows up to `row_ms` need that."""
+        assert table.verdict is not None
+        reference = table.reference
+        if table.load_end_ms < 0:
+            row_sources = self._list_sources(reference.row_topics)
+            table.load_end_ms = await find_load_end_ms(self._engine, row_sources, table.verdict.loaded_ms)
+        if table.import_end_ms < math.inf or row_ms <= max(table.searched_ms, table.load_end_ms):
+            return
+        if reference.events_have_timestamp and seen_ms > table.load_end_ms:
+            table.import_end_ms = table.load_end_ms  # the task is past the import, so a restart saves the search
+            return
+        next_ms = await find_next_ms(self._engine, self._list_sources(reference.event_topics), table.load_end_ms)
+        table.import_end_ms = max(table.load_end_ms, next_ms - 1)
+        table.searched_ms = row_ms
+
+    def _list_sources(self, topics: Iterable[str]) -> list[Source]:
+        return [self._subtopology.plan.sources[topic] for topic in topics]
 
     def _has_events(self, inputs: Mapping[str, WaitingRecords]) -> bool:
         return any(len(task_input) for topic, task_input in inputs.items() if topic not in self.by_topic)
@@ -142,20 +187,20 @@ class References:
                 tables.append(table)
         return tables
 
-    async def _load_verdict(self, reference: Reference, clock_ms: int, processed_ms: int) -> Verdict | None:
+    async def _load_verdict(self, reference: Reference) -> Verdict | None:
         """Judge a table by all partitions, since one partition can get its first row late. None if a side is empty."""
-        sources = self._subtopology.plan.sources
-        events = await load_time_span(self._engine, [sources[topic] for topic in reference.event_topics])
+        event_sources = self._list_sources(reference.event_topics)
+        events = await load_time_span(self._engine, event_sources)
         if events is None:
             return None
-        row_spans = [await load_time_span(self._engine, [sources[topic]]) for topic in reference.row_topics]
+        row_spans = [await load_time_span(self._engine, [rows]) for rows in self._list_sources(reference.row_topics)]
         if not any(row_spans):
             return None
         first_row_ms = max(span.first_ms for span in row_spans if span is not None)
-        has_timestamp = reference.events_have_timestamp
-        return judge_table(
-            first_row_ms, events, events_have_timestamp=has_timestamp, clock_ms=clock_ms, processed_ms=processed_ms
-        )
+        next_event_ms: float = events.first_ms
+        if events.first_ms < first_row_ms - HOUR_MS:
+            next_event_ms = await find_next_ms(self._engine, event_sources, first_row_ms - HOUR_MS)
+        return judge_table(first_row_ms, events, next_event_ms, events_have_timestamp=reference.events_have_timestamp)
 
     def list_tables(self, node: Node) -> list[JudgedTable]:
         """Return the tables of this task from which a node gets its rows. Empty if it has events, too."""
@@ -168,7 +213,7 @@ class References:
         tables = self.list_tables(store)
         if not tables:
             return view
-        return ReferenceView(view, tables, lambda row_ms: not any(table.is_loaded_later for table in tables))
+        return ReferenceView(view, tables, lambda row_ms: not any(table.goes_by_sending(row_ms) for table in tables))
 
     def wrap_changes(
         self, table: Node, process: Callable[[Records], Awaitable[None]]
@@ -179,11 +224,13 @@ class References:
         """
         tables = self.list_tables(table)
 
+        def choose_time(now_ms: int, own_ms: int) -> int:
+            # Before the first event there is no stream time, and 1970 would be worse than the row's own time.
+            return now_ms if now_ms and any(judged.goes_by_sending(own_ms) for judged in tables) else own_ms
+
         async def process_at_stream_time(changes: Records) -> None:
             if any(judged.is_loaded_later for judged in tables):
-                # Before the first event there is no stream time, and 1970 would be worse than the row's own time.
-                times_ms = [now_ms or own_ms for now_ms, own_ms in zip(changes.now_ms, changes.times_ms, strict=True)]
-                changes = changes._replace(times_ms=times_ms)
+                changes = changes._replace(times_ms=list(map(choose_time, changes.now_ms, changes.times_ms)))
             await process(changes)
 
         return process_at_stream_time if tables else process
@@ -244,7 +291,7 @@ class ReferenceView(View):
         """Return the row for each record. One that is older than the table gets the current row, also if delayed."""
         if self.horizon is not None:
             times_ms = [
-                AFTER_ALL_MS if any(table.comes_first(time_ms) for table in self.tables) else time_ms
+                AFTER_ALL_MS if any(table.is_loaded_after(time_ms) for table in self.tables) else time_ms
                 for time_ms in records.times_ms
             ]
             records = records._replace(times_ms=times_ms)

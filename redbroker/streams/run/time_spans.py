@@ -1,16 +1,17 @@
-"""Reads the first and the last records of topics, to learn which times they cover."""
+"""Reads a few records of topics, to learn which times they cover."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+import math
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import KafkaError
 from redbroker.base.types import ConsumerRecord
 from redbroker.engine.log.reading import Read
-from redbroker.streams.state.reference_data import TimeSpan
+from redbroker.streams.state.reference_data import HOUR_MS, TimeSpan
 from redbroker.streams.state.timestamps import convert_to_epoch_ms
 from redbroker.streams.state.values.any_value import decode_value
 from redbroker.streams.state.values.serdes import SchemaSerde
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 SAMPLE_COUNT = 10
 """So many offsets at each end of a partition are looked at: markers and tombstones have no event time."""
 READ_BYTES = 16 << 10
+LOAD_PAUSE_MS = 1_000
 
 
 class Edges(NamedTuple):
@@ -53,10 +55,7 @@ async def load_time_span(engine: Engine, sources: Iterable[Source]) -> TimeSpan 
     last_ms = -1
     for source in sources:
         for edges in await load_edges(engine, source.topic):
-            if source.timestamp is not None and isinstance(source.value, SchemaSerde):
-                await source.value.schema.load([*edges.first, *edges.last])
-            times = [(read_time_ms(source, record), record.timestamp_ms) for record in [*edges.first, *edges.last]]
-            times = [(time_ms, written_ms) for time_ms, written_ms in times if time_ms >= 0]
+            times = await _read_times(source, [*edges.first, *edges.last])
             if times:
                 beginnings.append(times[0])
                 last_ms = max(last_ms, *(time_ms for time_ms, _ in times))
@@ -64,6 +63,67 @@ async def load_time_span(engine: Engine, sources: Iterable[Source]) -> TimeSpan 
         return None
     first_ms, written_ms = min(beginnings)
     return TimeSpan(first_ms, last_ms, written_ms)
+
+
+async def find_load_end_ms(engine: Engine, sources: Sequence[Source], first_ms: int) -> int:
+    """Return a time by which the rows that begin at `first_ms` have paused, at most an hour later.
+
+    The steps double, so the load can seem twice as long as it was. Raises KafkaError if a partition cannot be read.
+    """
+    length_ms = 0
+    while length_ms < HOUR_MS:
+        end_ms = first_ms + length_ms
+        next_ms = await find_next_ms(engine, sources, end_ms + 1)
+        if next_ms >= end_ms + LOAD_PAUSE_MS:
+            return end_ms
+        length_ms = max(2 * length_ms, int(next_ms) - first_ms)
+    return first_ms + HOUR_MS
+
+
+async def find_next_ms(engine: Engine, sources: Sequence[Source], from_ms: int) -> float:
+    """Return the first time of a record of some topics from `from_ms` on; infinite if there is none.
+
+    Raises KafkaError if a partition cannot be read.
+    """
+    searches = []
+    for source in sources:
+        if topic := engine.topics.get(source.topic):
+            searches += [_search_partition(engine, source, topic, index, from_ms) for index in range(topic.partitions)]
+    return min(await asyncio.gather(*searches), default=math.inf)
+
+
+async def _search_partition(engine: Engine, source: Source, topic: Topic, partition: int, from_ms: int) -> float:
+    """Return the first time in a partition from `from_ms` on. The times of `timestamp=` are taken to be in order."""
+    if source.timestamp is None:
+        [match] = await engine.log.find_time([(topic, partition, from_ms)])
+        if isinstance(match, KafkaError):
+            raise match
+        return math.inf if match is None else match[1]
+    [bounds] = await engine.log.bounds([(topic, partition)])
+    if isinstance(bounds, KafkaError):
+        raise bounds
+    start = bounds.log_start_offset
+    end = bounds.last_stable_offset
+    next_ms = math.inf
+    middle = max(start, end - SAMPLE_COUNT)  # while there are only old events, this ends the search early
+    while start < end:
+        records = await _read_sample(engine, topic, partition, middle)
+        times_ms = [time_ms for time_ms, _ in await _read_times(source, records)]
+        next_ms = min([next_ms, *(time_ms for time_ms in times_ms if time_ms >= from_ms)])
+        if times_ms and times_ms[0] < from_ms:
+            start = records[-1].offset + 1
+        else:
+            end = middle
+        middle = (start + end) // 2
+    return next_ms
+
+
+async def _read_times(source: Source, records: Sequence[ConsumerRecord]) -> list[tuple[int, int]]:
+    """Return the time and the record timestamp of each record that has a time."""
+    if source.timestamp is not None and isinstance(source.value, SchemaSerde):
+        await source.value.schema.load(records)
+    times = [(read_time_ms(source, record), record.timestamp_ms) for record in records]
+    return [(time_ms, written_ms) for time_ms, written_ms in times if time_ms >= 0]
 
 
 async def load_edges(engine: Engine, name: str) -> list[Edges]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from redbroker.base.types import ConsumerRecord
 from redbroker.streams.state.records import Headers
 
 ORIGIN = "rb-origin"
@@ -9,7 +10,15 @@ ORIGIN = "rb-origin"
 ROW = "rb-row"
 """The header that says which row of a table has changed a group."""
 MARKS = ORIGIN, ROW
-"""Records have these headers only in an app that continues after failures."""
+"""Records have these headers only in an app that continues after failures, or with `Source.passes_origin`."""
+
+
+def read_sent_ms(record: ConsumerRecord) -> int:
+    """Return the timestamp of the record from which one of an internal topic comes; its own if that is not known."""
+    for name, value in record.headers:
+        if name == ORIGIN and value:
+            return int(value.rpartition(b"/")[2])
+    return record.timestamp_ms
 
 
 def remove_marks(headers: Headers) -> Headers:

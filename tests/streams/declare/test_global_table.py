@@ -1,8 +1,11 @@
-"""Global tables on a real server: what joins find when they start."""
+"""Global tables on a real server: a join finds each row that was stored before its record."""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
+
+import pytest
 
 from redbroker import Producer, RedBroker
 from tests.support.servers import Server
@@ -37,3 +40,44 @@ async def test_the_first_record_finds_a_complete_table(valkey: Server) -> None:
         await until_settled(app)
         found = {country: count async for country, count in app.query("orders-by-country").items()}
     assert found == {f"c{number * 100}": 1 for number in range(ORDERS)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("instance_count", [1, 2])
+async def test_later_records_find_the_rows_before_them(valkey: Server, instance_count: int) -> None:
+    apps = [shop(valkey.url) for _ in range(instance_count)]
+    expected = {}
+    async with AsyncExitStack() as stack, Producer(valkey.url) as producer:
+        for app in apps:
+            await stack.enter_async_context(app)
+        for numbers in range(-ORDERS, 0), range(5 * COUNTRIES):
+            for number in numbers:
+                producer.send_nowait("countries", b'"c%d"' % number, key=b"%d" % number)
+            await producer.flush()
+            for number in numbers[-ORDERS:]:
+                producer.send_nowait("orders", b'{"to": "%d"}' % number, key=b"%d" % number)
+                expected[f"c{number}"] = 1
+            await producer.flush()
+            for _ in range(1_200):
+                if sum((await load_counts(app)).values()) == len(expected):
+                    break
+                await asyncio.sleep(0.05)
+        assert await load_counts(app) == expected
+
+
+async def load_counts(app: RedBroker) -> dict[str, int]:
+    return {country: count async for country, count in app.query("orders-by-country").items()}
+
+
+@pytest.mark.slow
+async def test_a_join_can_feed_its_own_table(valkey: Server) -> None:
+    app = RedBroker(valkey.url, application_id="visits")
+    seen = app.global_table("seen", partitions=2)
+    app.stream("visits", partitions=2).join(seen, lambda visit, count: (count or 0) + 1, how="left").to("seen")
+    async with app, Producer(valkey.url) as producer, asyncio.timeout(60):
+        for _ in range(2):
+            for number in range(COUNTRIES):
+                producer.send_nowait("visits", b"{}", key=b"%d" % number)
+            await producer.flush()
+            await until_settled(app)
+        assert [count async for _, count in app.query("seen").items()] == [2] * COUNTRIES

@@ -147,13 +147,10 @@ async def run_test(trial: Trial) -> dict[str, str]:
 
 
 async def write_live(trial: Trial, app: RedBroker, t: AppTest, records: list[Record]) -> None:
-    """Write a round, and wait for the app. A running join does not wait for a global table, so its rows go ahead."""
-    global_rows = [record for record in records if record.topic == "airports"]
-    other_records = [record for record in records if record.topic != "airports"]
-    for part in filter(None, (global_rows, other_records)):
-        await trial.write(app, part)
-        await asyncio.sleep(WORK_S)
-        await t.settle()
+    """Write a round, and wait for the app."""
+    await trial.write(app, records)
+    await asyncio.sleep(WORK_S)
+    await t.settle()
 
 
 async def advance(t: AppTest, *, until_ms: int) -> None:

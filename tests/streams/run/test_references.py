@@ -193,6 +193,52 @@ async def test_a_plane_that_is_added_later_comes_before_old_flights(app: RedBrok
         assert sorted(await t.sent("seats")) == [b"100", b"120"]
 
 
+@pytest.mark.parametrize("pace", ["deployments", "replay"])
+@pytest.mark.parametrize("join", JOINS[:6])
+async def test_each_file_of_flights_finds_the_plane_before_it(app: RedBroker, join: Any, pace: str) -> None:
+    """The files cover the same times."""
+    join(app, get_ms).to("joined")
+    async with app.test(start=START) as t:
+        async with t.backlog() if pace == "replay" else nullcontext():
+            for name, seats in PLANES.items():
+                async with t.backlog() if pace == "deployments" else nullcontext():
+                    await t.advance(60)
+                    await t.send("planes", {"seats": seats}, key=name)
+                    for minute in range(3):
+                        await t.send("flights", {"plane": name, "ms": NOW_MS - DAY + minute * MINUTE}, key=name)
+        assert len(await t.sent("joined")) == 3 * len(PLANES)
+
+
+@pytest.mark.parametrize(("pause_s", "seats"), [(0.5, [b"101"]), (5, [])])
+async def test_flights_that_are_sent_during_the_first_load_get_all_of_it(
+    app: RedBroker, pause_s: float, seats: list[bytes]
+) -> None:
+    join_directly(app, get_ms).map(lambda flight: flight["seats"]).to("seats")
+    async with app.test(start=START) as t:
+        async with t.backlog():
+            await t.send("planes", {"seats": 100}, key="N0")
+            await t.send("flights", {"ms": NOW_MS - DAY}, key="N1")
+            await t.advance(pause_s)
+            await t.send("planes", {"seats": 101}, key="N1")
+        assert await t.sent("seats") == seats
+
+
+@pytest.mark.parametrize("time", [get_ms, None])
+async def test_flights_from_before_the_planes_get_them_as_of_the_first_live_flight(app: RedBroker, time: Time) -> None:
+    join_directly(app, time).map(lambda flight: flight["seats"]).to("seats")
+    async with app.test(start=START) as t:
+        async with t.backlog():
+            old_flights = [{"plane": "N1", "ms": NOW_MS - 3 * HOUR + number} for number in range(25)]
+            await send_flights(t, old_flights, join_directly, time)
+            for seats in range(30):
+                await t.advance(60)
+                await t.send("planes", {"seats": seats}, key="N1")
+                await t.advance(60)
+                if seats:
+                    await t.send("flights", {"ms": t.clock.now_ms()}, key="N1")
+        assert list(map(int, await t.sent("seats"))) == [1] * 25 + list(range(1, 30))
+
+
 async def test_final_windows_of_old_flights_find_their_planes(app: RedBroker) -> None:
     flights = app.stream("flights", timestamp=get_ms, partitions=1)
     counts = flights.group_by_key().windowed_by(tumbling("1m")).final().count()

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.streams.run.time_spans import read_time_ms
+from redbroker.streams.state.marks import read_sent_ms
 from redbroker.streams.state.reference_data import RowLimit
 
 if TYPE_CHECKING:
@@ -47,6 +48,8 @@ WAITING_MAX = 250_000
 
 Then the first half does not wait any longer.
 """
+UNREAD_MS = -2
+"""Stands for the time of a record that is not read yet. It could be the earliest, so a batch must end there."""
 Run = tuple["Input", Sequence["ConsumerRecord"]]
 """Some records of one topic, which come one after another."""
 
@@ -184,6 +187,14 @@ class Input:
         """Iterate over the times by which the waiting records are ordered among those of other topics."""
         return self.turn_times(self._records)
 
+    def iter_records(self) -> Iterator[ConsumerRecord]:
+        """Iterate over the waiting records, in the order in which they are taken."""
+        return iter(self._records)
+
+    def iter_sent_ms(self) -> Iterator[int]:
+        """Iterate over the timestamps that the waiting records had in the topics of the application."""
+        return map(read_sent_ms if self.source.internal else attrgetter("timestamp_ms"), self.iter_records())
+
     def get_latest_ms(self) -> int:
         """Estimate the latest time of the waiting records cheaply, from the first and the last one."""
         return max(self.turn_times((self._records[0], self._records[-1])))
@@ -280,7 +291,8 @@ class Inputs:
         self._confirmed_counts = Counter[Input]()  # how many waiting records were read before `known_ends`
         self.live_until_ms = -1
         self.checkpoint: tuple[float, int] = (-math.inf, -1)
-        self.row_checkpoint: tuple[float, int] = (-math.inf, -1)  # the same, for rows that move no time
+        # The same for rows that move no time, and how far each topic was read then.
+        self.row_checkpoint: tuple[float, int, dict[str, int]] = (-math.inf, -1, {})
 
     def __len__(self) -> int:
         return sum(map(len, self.by_topic.values()))
@@ -375,14 +387,18 @@ class Inputs:
             return (only, only.take(max_count, until_ms=math.inf)) if len(only) else None
         if self._must_read or not len(self):
             return None
-        if self._references and (rows := self._take_loaded_rows(max_count)):
-            return rows
+        tables = self._list_loaded_tables()
+        if tables or any(rows.source.is_awaited and not rows.moves_time for rows in self._references):
+            if rows := self._take_first_load(tables, max_count):
+                return rows
+            for task_input, turns in groupby(islice(self._iter_turns(tables), max_count)):
+                return self._take(task_input, len(list(turns)), until_ms=math.inf)
         candidates = [(task_input.get_first_ms(), task_input.rank, task_input) for task_input in self._get_non_empty()]
         candidates.sort(key=itemgetter(0, 1))  # by time; `rank` decides between equal times
         time_ms, rank, earliest = candidates[0]
         until_ms = self._compute_until_ms(time_ms) if self._has_awaited_topic else math.inf
         until_ms = max(until_ms, self._get_row_limit_ms(earliest) - 1)
-        if time_ms > until_ms:
+        if time_ms > until_ms or self._get_covered_end(earliest) < math.inf:  # only `_iter_turns` takes such events
             return None
         if len(candidates) > 1:
             second_ms, second_rank, _ = candidates[1]
@@ -390,49 +406,110 @@ class Inputs:
             until_ms = min(until_ms, second_ms if wins_ties else second_ms - 1)
         return self._take(earliest, max_count, until_ms)
 
-    def _take_loaded_rows(self, max_count: int) -> Run | None:
-        """Take rows of a table that was loaded after the events happened, if these are still older than the table."""
-        for task_input in self._references:
-            if task_input.table and task_input.table.comes_first(self._time.seen_ms) and len(task_input):
-                limit_ms = self._get_row_limit_ms(task_input)
-                if task_input.get_first_ms() < limit_ms:
-                    return self._take(task_input, max_count, limit_ms - 1)
+    def _list_loaded_tables(self) -> list[Input]:
+        """Return the inputs whose next row can come before earlier events, because the table was loaded later."""
+        return [
+            rows
+            for rows in self._references
+            if len(rows) and rows.table and rows.table.goes_by_sending(rows.get_first_record().timestamp_ms)
+        ]
+
+    def get_read_ends(self) -> dict[str, int]:
+        """Return the offset up to which each topic was read."""
+        return {topic: self._read_to(topic) for topic in self.by_topic}
+
+    def _get_covered_end(self, events: Input) -> float:
+        """Return the offset from which events wait, because rows from before them may still be in a task upstream.
+
+        The limit of the stream time does not hold events that are out of order, such as those of a second import.
+        """
+        end = math.inf
+        for rows in self._references:
+            if rows.source.is_awaited and not rows.moves_time and events.table is None and not events.is_full:
+                ends = self._time.row_limits.get(rows.source.topic, RowLimit()).event_ends
+                if ends is not None:
+                    end = min(end, ends.get(events.source.topic, 0))
+        return end
+
+    def _waits_for_rows(self, events: Input) -> bool:
+        return events.get_first_record().offset >= self._get_covered_end(events)
+
+    def _take_first_load(self, tables: Sequence[Input], max_count: int) -> Run | None:
+        """Take rows that come before all events, so that they need not wait for the first one."""
+        for rows in tables:
+            limit_ms = self._get_load_limit_ms(rows)
+            if rows.get_first_ms() < limit_ms:
+                return self._take(rows, max_count, limit_ms - 1)
         return None
 
-    def _get_row_limit_ms(self, task_input: Input) -> float:
-        """Return the time before which rows need not wait for tasks upstream; -1 if the input moves the time."""
-        if task_input.table is None or task_input.table.moves_time:
+    def _get_load_limit_ms(self, rows: Input) -> float:
+        """Return the time before which rows come before all events: those of the first load, or if too many wait."""
+        if rows.table is None or not rows.table.is_loaded_later:
             return -1
-        limit = self._time.row_limits.get(task_input.source.topic, RowLimit())
-        if not task_input.table.comes_first(self._time.seen_ms):
-            return limit.in_turn_ms
-        return limit.first_ms if task_input.source.is_awaited else math.inf
+        if not rows.source.is_awaited:
+            return rows.table.load_end_ms + 1
+        limit_ms = self._time.row_limits.get(rows.source.topic, RowLimit()).first_ms
+        return limit_ms if rows.is_full else min(limit_ms, rows.table.load_end_ms + 1)
+
+    def _get_row_limit_ms(self, rows: Input) -> float:
+        """Return the time before which rows need not wait for tasks upstream; -1 if the input moves the time."""
+        if rows.moves_time:
+            return -1
+        limit_ms = self._time.row_limits.get(rows.source.topic, RowLimit()).in_turn_ms
+        for events in self._get_non_empty():
+            if events.moves_time:  # rows behind an event wait with it, so they must not pause their partition
+                limit_ms = min(limit_ms, events.get_first_ms() + 1)
+        return max(limit_ms, self._get_load_limit_ms(rows))
+
+    def _iter_turns(self, tables: Sequence[Input]) -> Iterator[Input]:
+        """Yield the input of each record that can be taken now, in the order of time.
+
+        The rows of `tables` come just before the first record that must see them.
+        """
+        until_ms = self._compute_until_ms(int(self.first_ms)) if self._has_awaited_topic else math.inf
+        inputs = sorted(set(self._get_non_empty()).difference(tables), key=attrgetter("rank"))
+        timelines = [zip(self._iter_known_times(other), repeat(index)) for index, other in enumerate(inputs)]
+        sent_times = [task_input.iter_sent_ms() for task_input in inputs]
+        row_times = {rows: self._iter_known_times(rows) for rows in tables}
+        next_row_ms = {rows: next(row_times[rows]) for rows in tables}
+        for time_ms, index in merge(*timelines):
+            if time_ms == UNREAD_MS or time_ms > until_ms:
+                return
+            sent_ms = next(sent_times[index]) if tables else -1
+            for rows in tables:
+                last_row_ms = time_ms
+                if rows.table and inputs[index].source.topic in rows.table.reference.event_inputs:
+                    last_row_ms = max(time_ms, rows.table.compute_last_row_ms(sent_ms))
+                while next_row_ms[rows] <= last_row_ms and next_row_ms[rows] < math.inf:
+                    if next_row_ms[rows] == UNREAD_MS:
+                        return
+                    yield rows
+                    next_row_ms[rows] = next(row_times[rows], math.inf)
+            yield inputs[index]
+
+    def _iter_known_times(self, task_input: Input) -> Iterator[float]:
+        """Iterate over the times of a topic's confirmed records, and then `UNREAD_MS` if its log can have more."""
+        count = self._count_confirmed(task_input)
+        is_complete = count == len(task_input) and self._at_end(task_input.source.topic)
+        times_ms: Iterator[int] = islice(task_input.iter_times_ms(), count)
+        end = self._get_covered_end(task_input)
+        if end < math.inf:
+            pairs = zip(times_ms, task_input.iter_records(), strict=False)
+            times_ms = (time_ms if record.offset < end else UNREAD_MS for time_ms, record in pairs)
+        return chain(times_ms, [] if is_complete else [UNREAD_MS])
 
     def take_interleaved(self, max_count: int) -> list[Run]:
         """Take the next records of all topics in the order of time, at most `max_count`, as one run per topic.
 
         The result is empty if the task must wait. With records of several topics, it is an `Interleaved`.
         """
-        inputs = sorted(self._get_non_empty(), key=attrgetter("rank"))
-        if len(inputs) < 2 or self._must_read:
+        if len(self._get_non_empty()) < 2 or self._must_read:
             run = self.take_run(max_count)
             return [] if run is None else [run]
-        if self._references and (rows := self._take_loaded_rows(max_count)):
+        tables = self._list_loaded_tables()
+        if rows := self._take_first_load(tables, max_count):
             return [rows]
-        until_ms = self._compute_until_ms(int(self.first_ms)) if self._has_awaited_topic else math.inf
-        turns_by_input = []  # for each input, an iterator of (time of a record, index of the input)
-        for index, task_input in enumerate(inputs):
-            # If the log of a topic has unread records, the batch must end after its last record here, because the next
-            # one could be earlier than those of other topics. A marker with the index -1 ends the loop below.
-            count = self._count_confirmed(task_input)
-            is_complete = count == len(task_input) and self._at_end(task_input.source.topic)
-            stop_marker = [] if is_complete else [(-1, -1)]
-            turns_by_input.append(chain(zip(islice(task_input.iter_times_ms(), count), repeat(index)), stop_marker))
-        order = []
-        for time_ms, index in islice(merge(*turns_by_input), max_count):
-            if index < 0 or time_ms > until_ms:
-                break
-            order.append(inputs[index])
+        order = list(islice(self._iter_turns(tables), max_count))
         if not order and self._references:  # rows have limits of their own
             run = self.take_run(max_count)
             return [] if run is None else [run]
@@ -459,6 +536,8 @@ class Inputs:
         """Return how many records of a topic need not wait for tasks upstream."""
         if task_input.is_catching_up:
             return 0
+        if task_input.source.is_awaited and any(map(self._waits_for_rows, self._get_non_empty())):
+            return 0  # the next limit counts only when this topic is read to its end
         is_live = self.is_live and len(task_input) > 0 and task_input.get_first_ms() >= self._clock() - LIVE_MS
         limit_ms = max(self._time.limit_ms, self._get_row_limit_ms(task_input))
         return len(task_input) if is_live else task_input.count_ready(limit_ms)

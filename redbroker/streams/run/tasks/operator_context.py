@@ -49,12 +49,13 @@ class OperatorContext:
     references: References
     clock_ms: int
     batch: BatchSize = field(default_factory=BatchSize)
+    fetch_count: int = 0
     has_marks: bool = field(init=False)
     dead_letters: DeadLetters = field(init=False)
     inputs: Inputs = field(init=False)
 
     def __post_init__(self) -> None:
-        self.has_marks = self.failures.continues
+        self.has_marks = self.failures.continues or any(source.passes_origin for source in self.subtopology.sources)
         self.dead_letters = DeadLetters(self, self.failures)
 
     @property

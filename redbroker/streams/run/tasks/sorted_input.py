@@ -164,6 +164,10 @@ class SortedInput(Input):
         """Iterate over the times by which the waiting records are sorted, earliest first."""
         return map(itemgetter(0), self._entries)
 
+    def iter_records(self) -> Iterator[ConsumerRecord]:
+        """Iterate over the waiting records, earliest first."""
+        return map(itemgetter(2), self._entries)
+
     def get_latest_ms(self) -> int:
         """Return the time by which the last waiting record is sorted. A record must be waiting."""
         return self._entries[-1][0]

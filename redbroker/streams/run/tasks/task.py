@@ -318,6 +318,7 @@ class Task:
     def add(self, topic: str, records: Sequence[ConsumerRecord]) -> bool:
         """Add records that were read, and wake the task. Return False if it has enough of this topic for now."""
         self._warn_of_missed_records(self.inputs.by_topic[topic], records)
+        self.context.fetch_count += 1
         records = self._failures.remove_duplicates(records)
         if records:
             self._buffer.add(topic, records)
@@ -386,7 +387,7 @@ class Task:
             context.clock_ms = self._clock.now_ms()
             # -infinity: an operator has work that must be done before the next record.
             while processed_count < max_count and self._pipeline.next_due_ms > -math.inf:
-                if not await context.references.judge(context.inputs.by_topic, context.clock_ms, context.time.seen_ms):
+                if not await context.references.judge(context.inputs.by_topic, context.time.seen_ms):
                     break
                 runs = self._take_runs(max_count - processed_count)
                 if not runs:
