@@ -20,6 +20,8 @@ from redbroker.app.outbox.sqlalchemy_internals import raise_as_own_error, wrap_s
 
 log = logging.getLogger("redbroker.app.outbox.inbox")
 
+PLAIN_CURSOR_MODULES = ("psycopg", "django.db.backends.postgresql.base")
+"""A cursor class from another module may have hooks."""
 MARK = "redbroker_handler"
 MUST_NOT_COMMIT = "A handler with inbox= must not commit, so its transaction is rolled back. Fix: remove the commit."
 SET_MARK = {
@@ -103,6 +105,8 @@ def _may_execute_directly(connection: Any) -> bool:
 
 def _has_statement_hooks(connection: Any) -> bool:
     """Return whether the application looks at each statement. It may count them, or prepare the first one."""
+    if get_driver(connection).cursor_factory.__module__ not in PLAIN_CURSOR_MODULES:
+        return True
     if is_of_django(connection):
         wrapper_modules = {getattr(wrapper, "__module__", None) for wrapper in connection.execute_wrappers}
         return bool(connection.queries_logged or wrapper_modules - {__name__})

@@ -90,6 +90,21 @@ async def test_a_hook_sees_all_statements(engine: sa.Engine, hook: str) -> None:
     assert verbs == ["INSERT", "DECLARE", "SELECT", "CLOSE"]
 
 
+async def test_a_cursor_class_sees_all_statements(engine: sa.Engine) -> None:
+    verbs = []
+
+    class WatchingCursor(psycopg.Cursor):
+        def execute(self, query: Any, *args: Any, **kwargs: Any) -> Any:
+            verbs.append(query.split()[0])
+            return super().execute(query, *args, **kwargs)
+
+    async with declare_app(engine, lambda db: db.execute(sa.text("SELECT 1"))).test() as t:
+        await t.send("orders", b"")
+        sa.event.listen(engine, "checkout", lambda driver, *_: setattr(driver, "cursor_factory", WatchingCursor))
+        await t.send("orders", b"")
+    assert verbs == ["INSERT", "DECLARE", "SELECT", "CLOSE"]
+
+
 DJANGO_TEST = """
 import json, sys
 import django
@@ -99,7 +114,10 @@ django.setup()
 from django.db import connection
 from django.test import TransactionTestCase
 from redbroker import RedBroker
+from redbroker.app.outbox.transaction_guard import _may_execute_directly
 
+connection.ensure_connection()
+assert _may_execute_directly(connection)  # Django's own cursor class is no hook
 app = RedBroker()
 app.topic("orders").subscribe(group="g", inbox=app.inbox("default"))(lambda order: None)
 with app.test() as t:
