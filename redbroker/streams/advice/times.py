@@ -13,7 +13,8 @@ LIKELY_SECONDS = range(10**9, 10**10)
 LATE_RECORDS = Advice(
     "redbroker.streams.counts",
     "A {noun} came too late for {operation} in partition {partition}. It has the time {time}, and the stream time was"
-    " moved to {stream_time} by {cause}. There can be more: `redbroker streams describe {application}` has the total.",
+    " moved to {stream_time} by {cause}. So it is {distance} behind. There can be more:"
+    " `redbroker streams describe {application}` has the total.",
     fix="{fix}.",
     leaves_past=True,
 )

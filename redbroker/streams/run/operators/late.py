@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
+from itertools import compress
 from typing import TYPE_CHECKING
 
 from redbroker.streams.advice.times import BESIDE_CLOSED_SESSION, LATE_RECORDS
 from redbroker.streams.run.operators.sink import Sink
 from redbroker.streams.state.records import Records
-from redbroker.streams.state.stream_time import IDLE_CAUSE
+from redbroker.streams.state.stream_time import IDLE_CAUSE, QUIET_CAUSE
 from redbroker.streams.state.timestamps import format_time
 from redbroker.streams.state.values.passed_on import adapt_to_output
 
@@ -26,24 +27,20 @@ def count_late(
     *,
     noun: str = "record",
     argument: str = "grace=",
-    find_end_ms: Callable[[int], int] | None = None,
 ) -> None:
-    """Count the records for which `is_late` is true, and log a warning about the first of them.
+    """Count the records for which `is_late` is true, and log a warning about the one that is furthest behind.
 
     The warning also names what has moved the stream time so far that this record is late. `noun` says what the
-    records are, and `argument` is the one that allows them more time. That counts from the time of a record, or
-    from what `find_end_ms` returns for it.
+    records are, and `argument` is the one that allows them more time.
     """
     if not any(is_late):
         return
-    first_index = is_late.index(True)
-    late_count = sum(is_late)
-    now_ms = records.now_ms[first_index]
-    task.counts.add(operation, "late", late_count)
-    cause, fix = _explain(task, now_ms, argument)
-    time_ms = records.times_ms[first_index]
-    end_ms = time_ms if find_end_ms is None else find_end_ms(time_ms)
-    enough = _format_longer_than(now_ms - end_ms)
+    task.counts.add(operation, "late", sum(is_late))
+    late_indexes = compress(range(len(is_late)), is_late)
+    furthest = max(late_indexes, key=lambda index: records.now_ms[index] - records.times_ms[index])
+    time_ms = records.times_ms[furthest]
+    now_ms = records.now_ms[furthest]
+    cause, fix = _explain(task, time_ms, now_ms, noun, argument)
     finding = LATE_RECORDS.about(
         noun=noun,
         application=task.application_id,
@@ -52,25 +49,35 @@ def count_late(
         time=format_time(time_ms),
         stream_time=format_time(now_ms),
         cause=cause,
-        fix=f'{fix} ("{enough}" would have been enough for this {noun})',
+        distance=_format_rounded_up(now_ms - time_ms),
+        fix=fix,
     )
     task.counts.warn(("late", operation), finding)
 
 
-def _format_longer_than(span_ms: int) -> str:
-    """Return the next longer duration in whole seconds, or in minutes if it is long, as an argument takes it."""
-    seconds = max(0, span_ms) // 1_000 + 1
-    return f"{seconds}s" if seconds < 600 else f"{math.ceil(seconds / 60)}m"
+def _format_rounded_up(span_ms: int) -> str:
+    """Format a duration as an argument takes it, in the largest unit of which it has at least ten."""
+    for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000)):
+        if span_ms >= 10 * unit_ms:
+            return f"{math.ceil(span_ms / unit_ms)}{unit}"
+    return f"{math.ceil(max(0, span_ms) / 1_000)}s"
 
 
-def _explain(task: TaskContext, now_ms: int, argument: str = "grace=") -> tuple[str, str]:
-    """Return what has moved the stream time to `now_ms`, and how to keep that from making records late."""
-    more_time = f"allow more time with {argument}"
+def _explain(
+    task: TaskContext, time_ms: int, now_ms: int, noun: str = "record", argument: str = "grace="
+) -> tuple[str, str]:
+    """Return what has moved the stream time to `now_ms`, and how to keep a record with `time_ms` from being late."""
+    # The distance from the end of its window would not do for the next record that is as far behind.
+    enough = _format_rounded_up(now_ms - time_ms + 1)
+    more_time = f'allow more time with {argument} ("{enough}" would have been enough for this {noun})'
     if now_ms <= task.time.released_ms:
         return "records that could not wait any longer for a slower task", f"speed up that task, or {more_time}"
     cause = task.time.describe_cause(now_ms) or "a record with that time"
+    # In a silence, the stream time goes to where the next window closes. With more grace, it would only go further.
     if cause == IDLE_CAUSE:
-        return cause, f"raise idle=, or {more_time}"
+        return cause, "raise idle= above the longest pause of the producers"
+    if cause == QUIET_CAUSE:
+        return cause, "set idle= to more than the longest time for which a partition gets no records"
     if now_ms > task.clock_ms:
         return cause, f"that time is in the future, so correct the clock of its producer, or {more_time}"
     return cause, f"send records in the order of their times, or {more_time}"
@@ -92,11 +99,9 @@ class LateRecords:
                 value = aggregation.value.adapt_for_other_apps()
             self._sink = Sink(task, aggregation.late_topic, key, value)
 
-    async def report(
-        self, records: Records, is_late: Sequence[bool], find_end_ms: Callable[[int], int] | None = None
-    ) -> None:
+    async def report(self, records: Records, is_late: Sequence[bool]) -> None:
         """Count the records for which `is_late` is true, and send them unchanged to the late topic, if any."""
-        count_late(self._task, self._operation, records, is_late, find_end_ms=find_end_ms)
+        count_late(self._task, self._operation, records, is_late)
         if self._sink is not None:
             await self._sink.process(records.select_where(is_late))
 
@@ -107,7 +112,7 @@ class LateRecords:
         """
         task = self._task
         task.counts.add(self._operation, "late")
-        cause, fix = _explain(task, now_ms)
+        cause, fix = _explain(task, time_ms, now_ms)
         finding = BESIDE_CLOSED_SESSION.about(
             time=format_time(time_ms),
             operation=self._operation,

@@ -73,16 +73,11 @@ class TimeWindowAggregate(Operator):
         if not all(on_time):
             late_indexes = {index for index, is_on_time in zip(indexes, on_time, strict=True) if not is_on_time}
             is_late = [index in late_indexes for index in range(len(records.keys))]
-            await self._late.report(records, is_late, self._find_first_end_ms)
+            await self._late.report(records, is_late)
             starts = list(compress(starts, on_time))
             indexes = list(compress(indexes, on_time))
         if starts:
             await self._aggregate(records, starts, indexes)
-
-    def _find_first_end_ms(self, time_ms: int) -> int:
-        """Return the end of the earliest window that contains a time."""
-        starts, _ = self.windows.starts([time_ms])
-        return self.windows.end_ms(min(starts))
 
     def _find_on_time(self, records: Records, starts: Sequence[int], indexes: Sequence[int]) -> list[bool]:
         """Return for each i whether the window `starts[i]` is still open at the record `indexes[i]`."""
