@@ -25,6 +25,7 @@ SAMPLE = (
     ("movements_per_hour", "live-today-record-behind"),
     ("inner_join", "backlog-week-value-before"),
     ("inner_join", "live-today-value-after"),
+    ("left_join", "live-today-record-after"),
     ("left_join", "live-week-record-after"),
     ("seats_per_hour", "live-year-value-before"),
     ("global_join", "backlog-year-value-after"),

@@ -208,7 +208,7 @@ class Source(Freezable):
     meets_own_keys    planned: whether its records meet those that the app has partitioned
     priority          planned: among records with the same time, the higher one comes first
     reference         planned: set if it has rows that can be reference data for the events of its task
-    passes_origin     planned: whether a task downstream needs to know when its records were sent, for reference data
+    later_references  planned: tables of tasks downstream that may need to know when its records were sent
     on_failure, dlq   what happens to a record that cannot be processed, see `RedBroker.stream`
     is_global         whether it feeds a global table. Joins wait until that table is complete, so their own tasks must
                       not read the topic
@@ -227,7 +227,7 @@ class Source(Freezable):
     depends_on_order: bool = False
     meets_own_keys: bool = False
     reference: Reference | None = None
-    passes_origin: bool = False
+    later_references: tuple[Reference, ...] = ()
     on_failure: OnFailure = "raise"
     dlq: str | None = None
     is_global: bool = False

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
 
 
 def mark_references(plan: Plan) -> Plan:
-    """Set `Node.has_only_rows`, `Source.passes_origin`, and `Source.reference` where rows meet events in a task."""
+    """Set `Node.has_only_rows`, `Source.later_references`, and `Source.reference` where rows meet events in a task."""
     time_users = [node for node in plan.nodes if node.depends_on_time or node.arguments.get("history")]
     event_nodes = _walk_back(plan, time_users, partial(_list_event_parents, plan))
     joins = [node for node in plan.nodes if node in event_nodes and _find_table_side(plan, node) is not None]
@@ -33,8 +33,11 @@ def mark_references(plan: Plan) -> Plan:
     row_nodes = [node for node in _walk_back(plan, tables) if _has_only_rows(plan, node, event_nodes)]
     row_sources = [source for source in plan.sources.values() if source.node in row_nodes]
     sources = [replace(source, reference=_describe_reference(plan, source, joins)) for source in row_sources]
-    senders = _find_event_senders(plan, filter(None, (source.reference for source in sources)))
-    sources += [replace(source, passes_origin=True) for source in plan.sources.values() if source.node in senders]
+    senders = {rows.reference: _find_event_senders(plan, rows.reference) for rows in sources if rows.reference}
+    for source in plan.sources.values():
+        references = tuple(reference for reference, nodes in senders.items() if source.node in nodes)
+        if references:
+            sources.append(replace(source, later_references=references))
     return plan.with_changes(nodes=[replace(node, has_only_rows=True) for node in row_nodes], sources=sources)
 
 
@@ -43,12 +46,11 @@ def list_origins(plan: Plan, node: Node) -> list[Source]:
     return _list_own_sources(plan, _walk_back(plan, [node]))
 
 
-def _find_event_senders(plan: Plan, references: Iterable[Reference]) -> set[Node]:
-    """Return the nodes of earlier tasks through which events with `timestamp=` come to these tables."""
-    sinks = []
-    for reference in references:
-        if reference.events_have_timestamp:
-            sinks += [plan.internal[topic].sink for topic in reference.event_inputs if topic in plan.internal]
+def _find_event_senders(plan: Plan, reference: Reference) -> set[Node]:
+    """Return the nodes of earlier tasks through which events with `timestamp=` come to a table."""
+    if not reference.events_have_timestamp:
+        return set()
+    sinks = [plan.internal[topic].sink for topic in reference.event_inputs if topic in plan.internal]
     return _walk_back(plan, sinks, partial(_list_event_parents, plan))
 
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Protocol
 
 import orjson
@@ -126,7 +127,8 @@ class JudgedTable:
 class References:
     """Judges the tables of one task, and stores the verdicts with its commits. It follows the protocol `State`.
 
-    by_topic   those of its topics that have a `Source.reference`
+    by_topic        those of its topics that have a `Source.reference`
+    needs_origins   whether its records must show a task downstream when they were sent
     """
 
     def __init__(self, engine: Engine, subtopology: Subtopology, task_key: bytes, fields: Mapping[str, bytes]) -> None:
@@ -138,6 +140,16 @@ class References:
             if source.reference is not None:
                 self.by_topic[source.topic] = JudgedTable(source.reference, fields.get(f"reference {source.topic}"))
         self._saved = {topic: table.encode() for topic, table in self.by_topic.items()}
+        self.needs_origins = False
+
+    async def judge_later_tables(self) -> None:
+        """Set `needs_origins`, unless all tables downstream go by the time of the events. Headers cost much CPU."""
+        for source in self._subtopology.sources:
+            for reference in source.later_references:
+                verdict = None
+                with suppress(KafkaError):
+                    verdict = await self._load_verdict(reference)
+                self.needs_origins |= verdict is None or verdict.is_loaded_later
 
     async def judge(self, inputs: Mapping[str, WaitingRecords], seen_ms: int) -> bool:
         """Judge the tables that have rows, if events exist. Return whether the task may take its next records now."""

@@ -10,7 +10,7 @@ ORIGIN = "rb-origin"
 ROW = "rb-row"
 """The header that says which row of a table has changed a group."""
 MARKS = ORIGIN, ROW
-"""Records have these headers only in an app that continues after failures, or with `Source.passes_origin`."""
+"""Records have these headers only in an app that continues after failures, or with `Source.later_references`."""
 
 
 def read_sent_ms(record: ConsumerRecord) -> int:

@@ -18,7 +18,8 @@ from typing import NamedTuple
 
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
-DAY_MS = 24 * HOUR_MS
+HEAD_START_MAX_MS = 6 * HOUR_MS
+"""So long before a table on their clock can events begin, if they do not show that they were imported."""
 
 
 class TimeSpan(NamedTuple):
@@ -75,7 +76,7 @@ def judge_table(first_row_ms: int, events: TimeSpan, next_event_ms: float, *, ev
     head_start_ms = first_row_ms - events.first_ms
     is_after_history = head_start_ms > HOUR_MS and next_event_ms >= max(first_row_ms + 1, events.written_ms)
     age_ms = events.written_ms - events.first_ms
-    is_long_after_start = head_start_ms >= (age_ms / 2 if age_ms > MINUTE_MS else DAY_MS)
+    is_long_after_start = head_start_ms > (age_ms / 2 if age_ms > MINUTE_MS else HEAD_START_MAX_MS)
     if is_after_history or is_long_after_start:
         return Verdict(is_reference=True, loaded_ms=first_row_ms)
     if events_have_timestamp:

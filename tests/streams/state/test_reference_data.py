@@ -8,11 +8,12 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from redbroker.streams.state.reference_data import DAY_MS, HOUR_MS, MINUTE_MS, TimeSpan, Verdict, judge_table
+from redbroker.streams.state.reference_data import HOUR_MS, MINUTE_MS, TimeSpan, Verdict, judge_table
 
 pytestmark = pytest.mark.slow
 
 
+DAY_MS = 24 * HOUR_MS
 NOW_MS = 1_800_000_000_000
 
 
@@ -24,7 +25,7 @@ def judge(first_row_ms: int, first_ms: int, last_ms: int, written_ms: int | None
 
 
 @given(
-    age_ms=st.integers(DAY_MS + 20 * MINUTE_MS, 400 * DAY_MS),
+    age_ms=st.integers(DAY_MS, 400 * DAY_MS),
     share=st.floats(0, 1),
     loaded_ago_ms=st.integers(0, 20 * MINUTE_MS),
     sent_ago_ms=st.none() | st.integers(0, 20 * MINUTE_MS),
@@ -60,7 +61,7 @@ def test_a_table_that_begins_before_or_early_among_the_events_takes_turns_with_t
     first_ms = last_ms - span_ms
     written_ms = {"record timestamps": None, "live": first_ms + 50, "replayed": NOW_MS}[writing]
     head_start_ms = span_ms - first_row_before_end_ms
-    assume(head_start_ms < ((NOW_MS - first_ms) / 2 if writing == "replayed" else DAY_MS))
+    assume(head_start_ms < ((NOW_MS - first_ms) / 2 if writing == "replayed" else 6 * HOUR_MS))
     verdict = judge(last_ms - first_row_before_end_ms, first_ms, last_ms, written_ms)
     assert not verdict.is_loaded_later
     assert verdict.is_reference == (written_ms is not None)

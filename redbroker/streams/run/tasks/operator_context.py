@@ -55,7 +55,7 @@ class OperatorContext:
     inputs: Inputs = field(init=False)
 
     def __post_init__(self) -> None:
-        self.has_marks = self.failures.continues or any(source.passes_origin for source in self.subtopology.sources)
+        self.has_marks = self.failures.continues or any(source.later_references for source in self.subtopology.sources)
         self.dead_letters = DeadLetters(self, self.failures)
 
     @property

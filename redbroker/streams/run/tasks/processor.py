@@ -155,7 +155,7 @@ class Processor:
         self._buffer.raise_if_broken(runs)
         batch = decode_batch(runs, context.time, self._timestamp_guard, order)
         # If the task writes or reads an internal topic, records carry their origin in a header, for dead letters.
-        if context.has_marks and (
+        if (context.failures.continues or context.references.needs_origins) and (
             self._pipeline.sink_delays or any(task_input.source.internal for task_input, _ in runs)
         ):
             batch = add_origin_marks(runs, order, batch)

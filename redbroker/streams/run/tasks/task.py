@@ -256,6 +256,7 @@ class Task:
             await left_out_rows.load()
             left_out_rows.are_possible = self._failures.continues or left_out_rows.count > 0
         references = References(self._engine, self.subtopology, self.keys.task, fields)
+        await references.judge_later_tables()
         self._state_parts[b"references"] = references
         return OperatorContext(
             engine=self._engine,
