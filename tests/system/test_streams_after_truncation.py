@@ -17,6 +17,7 @@ import pytest
 
 from redbroker import RedBroker
 from redbroker.client.connection import Connection
+from redbroker.engine.streams.stored_task import Changes, StoredTask
 from redbroker.streams.run.batch_size import BatchSize
 from redbroker.streams.run.outputs.delivery import Delivery
 from tests.client.conftest import connection as connection
@@ -171,6 +172,38 @@ async def test_the_outputs_of_the_next_commit_do_not_overtake_lost_ones(
         await send(connection, "one in each commit", 4)
         await asyncio.sleep(SETTLED_S)
     assert await read_all(connection, "invoices") == await read_all(connection, "orders")
+
+
+@pytest.mark.parametrize("is_lost", [False, True])
+async def test_a_busy_task_checks_a_partition_without_new_outputs_and_no_commit_waits_for_that(
+    valkey: VirtualRedis, connection: Connection, monkeypatch: pytest.MonkeyPatch, is_lost: bool
+) -> None:
+    outbox_sizes = []
+    checks = []
+    commit = StoredTask.commit
+
+    async def watch_commit(task: StoredTask, changes: Changes, check: Any) -> None:
+        outbox_sizes.append(valkey.command("LLEN", task.keys.outbox))
+        if "RPUSH" in changes.script_args:
+            checks.append(check)
+        await commit(task, changes, check)
+
+    monkeypatch.setattr(StoredTask, "commit", watch_commit)
+    monkeypatch.setattr(BatchSize, "max_records", property(lambda _: 1, lambda *_: None), raising=False)
+    await orders(connection, b"rare", *[b"usual"] * 20)
+    app = RedBroker(valkey.url, application_id="billing", num_partitions=1)
+    rare, usual = app.stream("orders", value=str).branch(lambda value: value == "rare")
+    rare.to("invoices")
+    usual.to("others")
+    if is_lost:
+        snapshot = Snapshot(valkey, OUTPUT)
+        surround_next_delivery(monkeypatch, snapshot.take, snapshot.restore)
+    async with app:
+        await asyncio.sleep(SETTLED_S)
+    assert await read_all(connection, "invoices") == ["rare"]
+    assert await read_all(connection, "others") == ["usual"] * 20
+    assert set(checks) == {None}
+    assert max(outbox_sizes) < 10
 
 
 async def test_the_outputs_of_a_lost_commit_do_not_overtake_the_first_ones(

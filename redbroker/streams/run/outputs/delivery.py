@@ -14,7 +14,7 @@ import contextlib
 import itertools
 import logging
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.background import await_shielded
@@ -81,8 +81,13 @@ class Delivery:
         self._compared: set[TopicPartition] = set()  # see `_report_if_ahead`
         self._task: asyncio.Task[None] | None = None
         self._receipts: dict[TopicPartition, Receipt] = {}
+        self._delivered_before_commit = 0
         self.delivered = 0
         """How many entries at the beginning of the outbox have reached their partitions."""
+        self.checked = 0
+        """How many of them were still there after a later commit: see `run/tasks/commits.py`."""
+        self.has_failed_check = False
+        """Whether Redis has not responded to the last such check."""
         self.trimmed = 0
         """How many of them a commit has deleted from the outbox."""
         self.error: KafkaError | None = None
@@ -99,8 +104,12 @@ class Delivery:
         self._leftover_count = len(outbox)
         self.send(outbox)
 
-    def send(self, entries: list[bytes]) -> None:
-        """Deliver entries in the background, after the earlier ones. Call it when Redis has them in the outbox."""
+    def send(self, entries: list[bytes], delivered_before: int = 0) -> None:
+        """Deliver entries in the background, after the earlier ones. Call it when Redis has them in the outbox.
+
+        `delivered_before` is what `delivered` was when their commit began.
+        """
+        self._delivered_before_commit = delivered_before
         self._waiting += entries
         if self._waiting and (self._task is None or self._task.done()):
             self._task = asyncio.create_task(self._deliver(self._task))
@@ -123,12 +132,16 @@ class Delivery:
         if self._task is not None:
             self._task.cancel()
 
-    async def check_delivered(self) -> None:
+    async def check_delivered(self, skipped: Container[TopicPartition] = ()) -> None:
         """Raise OUT_OF_ORDER_SEQUENCE_NUMBER if a partition has lost records that the outbox still has.
 
         The task must then be taken again, which sends them. Raises other KafkaErrors if Redis does not respond.
         """
-        partitions = [partition for partition, receipt in self._receipts.items() if receipt.delivered >= self.trimmed]
+        partitions = [
+            partition
+            for partition, receipt in self._receipts.items()
+            if receipt.delivered >= self.trimmed and partition not in skipped
+        ]
         are_lost = await asyncio.gather(*map(self._has_lost_newest_batch, partitions))
         if any(are_lost):
             partition = partitions[are_lost.index(True)]
@@ -163,6 +176,7 @@ class Delivery:
         while self._waiting:
             entries = self._waiting
             self._waiting = []
+            checked_count = self._delivered_before_commit
             batches: defaultdict[TopicPartition, list[bytes]] = defaultdict(list)
             first_new_batches: dict[TopicPartition, bytes] = {}
             for index, entry in enumerate(entries, self.delivered):
@@ -174,11 +188,24 @@ class Delivery:
                     first_new_batches[partition] = batch
             if first_new_batches:
                 await asyncio.gather(*itertools.starmap(self._report_if_ahead, first_new_batches.items()))
-            errors_by_partition = await self._append(batches)
+            errors_by_partition, _ = await asyncio.gather(self._append(batches), self._check_others(batches))
             if errors_by_partition:
                 await asyncio.gather(*(self._retry(partition, batches[partition]) for partition in errors_by_partition))
             self.delivered += len(entries)
+            if not self.has_failed_check:
+                self.checked = checked_count
             self.error = None
+
+    async def _check_others(self, written: Container[TopicPartition]) -> None:
+        """Check the partitions that get no batch now. One that accepts a batch has all sequence numbers before it."""
+        try:
+            await self.check_delivered(skipped=written)
+        except KafkaError as error:
+            if not error.retriable:
+                raise
+            self.has_failed_check = True
+        else:
+            self.has_failed_check = False
 
     async def _report_if_ahead(self, partition: TopicPartition, batch: bytes) -> None:
         """Log and count it if a partition has the sequence numbers of a batch already, although it was never sent.

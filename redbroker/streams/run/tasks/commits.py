@@ -1,8 +1,15 @@
 """The commits of a task: each one stores offsets, state and outputs together, and then the outputs are delivered.
 
-    store ──► StoredTask.commit ──► Delivery ──► the next commit deletes the delivered entries of the outbox
+    store ──► StoredTask.commit ──► Delivery ──► a later commit deletes the delivered entries of the outbox
 
 There is only one commit at a time. While Redis stores it, the task processes the next records.
+
+Redis can return to a snapshot from between a commit and its delivery. It then lacks no commit, and only the outbox has
+the outputs. So entries are deleted only after three steps: their delivery, a write to the task, and a check of their
+partitions. If Redis goes back before the check, the check fails. If it does so later, the write is missing.
+
+For a busy task, the next commit is that write, and its delivery is the check. This costs no round trip. A commit
+without outputs takes both steps itself, so that the outbox becomes empty.
 """
 
 from __future__ import annotations
@@ -134,12 +141,14 @@ class Commits:
         await self.wait_until_stored()
         await self._delivery.catch_up()
         changes = Changes()
-        delivered = self._delivery.delivered
-        # The outbox is a Redis list of outputs. Remove the entries that have reached their topics.
-        if delivered > self._delivery.trimmed:
-            changes.add("LTRIM", self._keys.outbox, [delivered - self._delivery.trimmed, -1])
         for state in self._states.values():
             state.save(changes)
+        delivered = self._delivery.delivered
+        # The outbox is a Redis list of outputs. Remove the entries that have reached their topics.
+        can_check_later = bool(outputs.entries) and not self._delivery.has_failed_check
+        trimmed_count = max(self._delivery.checked, self._delivery.trimmed) if can_check_later else delivered
+        if trimmed_count > self._delivery.trimmed:
+            changes.add("LTRIM", self._keys.outbox, [trimmed_count - self._delivery.trimmed, -1])
         self.time_ms = time.now_ms
         # Other tasks need the due time only if this one sends delayed results to an internal topic.
         fields = _build_progress_fields(positions, orders, time, next_due_ms if any(sink_delays.values()) else None)
@@ -163,7 +172,7 @@ class Commits:
             for topic, time_ms in last_delivered.sent_ms.items():
                 fields += f"sent {topic}", time_ms
         changes.add("HSET", self._keys.task, fields, step=2)
-        self._running = asyncio.create_task(self._commit(changes, outputs.entries, delivered, positions))
+        self._running = asyncio.create_task(self._commit(changes, outputs.entries, trimmed_count, positions))
         return changes.nbytes
 
     async def are_lost(self) -> bool:
@@ -189,15 +198,14 @@ class Commits:
         self, changes: Changes, entries: list[bytes], trimmed_count: int, positions: Mapping[str, Position]
     ) -> None:
         """Send a commit to Redis. Once it is stored, notify all state, and begin to deliver its outbox `entries`."""
-        # Redis may have returned to a snapshot from between a commit and its delivery. It then lacks no commit, and
-        # the entries that this one deletes are all that is left of their records.
-        is_trimming = trimmed_count > self._delivery.trimmed
-        await self._stored.commit(changes, check=self._delivery.check_delivered if is_trimming else None)
+        delivered_before = self._delivery.delivered
+        needs_check = trimmed_count > max(self._delivery.checked, self._delivery.trimmed)
+        await self._stored.commit(changes, check=self._delivery.check_delivered if needs_check else None)
         self._delivery.trimmed = trimmed_count
         self.positions = positions
         for state in self._states.values():
             state.saved()
-        self._delivery.send(entries)
+        self._delivery.send(entries, delivered_before)
 
 
 def _build_progress_fields(
