@@ -220,6 +220,28 @@ async def test_the_outputs_of_a_lost_commit_do_not_overtake_the_first_ones(
     assert await read_all(connection, "invoices") == ["in the outbox 0"]
 
 
+async def test_records_that_are_sent_again_to_an_internal_topic_count_once(
+    valkey: VirtualRedis, connection: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit = StoredTask.commit
+
+    async def restore_before_reader_commits(task: StoredTask, changes: Changes, check: Any) -> None:
+        if "out invoices 0" in changes.script_args:
+            monkeypatch.setattr(StoredTask, "commit", commit)
+            snapshot.restore()
+        await commit(task, changes, check)
+
+    await orders(connection, b"earlier")
+    async with billing(valkey.url, repartitions=True):
+        await asyncio.sleep(2)
+        snapshot = Snapshot(valkey)
+        surround_next_delivery(monkeypatch, snapshot.take, lambda: None)
+        monkeypatch.setattr(StoredTask, "commit", restore_before_reader_commits)
+        await send(connection, "in the outbox", 1)
+        await asyncio.sleep(SETTLED_S)
+    assert await read_all(connection, "invoices") == ["earlier", "in the outbox 0"]
+
+
 @pytest.mark.parametrize("forgets_producer", [False, True])
 async def test_outputs_that_a_restart_has_kept_are_not_sent_again(
     valkey: VirtualRedis,

@@ -10,6 +10,9 @@ partitions. If Redis goes back before the check, the check fails. If it does so 
 
 For a busy task, the next commit is that write, and its delivery is the check. This costs no round trip. A commit
 without outputs takes both steps itself, so that the outbox becomes empty.
+
+The reader of an internal topic gets such lost records again. So it checks in the same way that the topic still has what
+it has read, before it commits their effects.
 """
 
 from __future__ import annotations
@@ -18,15 +21,17 @@ import asyncio
 import math
 from collections import Counter, deque
 from collections.abc import Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from redbroker.base.background import await_shielded, cancel_and_wait
+from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.progress import DueStep
 from redbroker.engine.streams.stored_task import Changes, StoredTask
 from redbroker.streams.run.outputs.delivery import Delivery
 
 if TYPE_CHECKING:
-    from redbroker.base.errors import KafkaError
+    from redbroker.base.types import ConsumerRecord
     from redbroker.engine import Engine
     from redbroker.engine.keys import TaskKeys
     from redbroker.streams.run.outputs.outputs import Outputs
@@ -66,6 +71,7 @@ class Commits:
         states: Mapping[bytes, State],
         counts: Counter[tuple[str, str]] | None = None,
     ) -> None:
+        self._engine = engine
         self._keys = keys
         self._states = states
         self._stored = StoredTask(engine.storage, engine.durability, keys, engine.settings.storage_timeout_ms)
@@ -76,6 +82,7 @@ class Commits:
         self.wanted_ms = -1
         self._entry_count = 0  # how many entries the outbox has had since this process took the task
         self._undelivered: deque[UndeliveredCommit] = deque()
+        self._unchecked_reads: dict[str, ConsumerRecord] = {}  # by internal topic
 
     async def take(self, owner: str, producer_id: int) -> Mapping[str, bytes]:
         """Become the task's owner, and begin to deliver the outputs that the previous owner has left in the outbox.
@@ -175,6 +182,10 @@ class Commits:
         self._running = asyncio.create_task(self._commit(changes, outputs.entries, trimmed_count, positions))
         return changes.nbytes
 
+    def note_internal_record(self, record: ConsumerRecord) -> None:
+        """Note the last record that was read from an internal topic. The next commit fails if the topic has lost it."""
+        self._unchecked_reads[record.topic] = record
+
     async def are_lost(self) -> bool:
         """Return whether Redis lacks a commit that it has confirmed. Raises KafkaError."""
         return await self._stored.has_lost_commits()
@@ -199,13 +210,34 @@ class Commits:
     ) -> None:
         """Send a commit to Redis. Once it is stored, notify all state, and begin to deliver its outbox `entries`."""
         delivered_before = self._delivery.delivered
-        needs_check = trimmed_count > max(self._delivery.checked, self._delivery.trimmed)
-        await self._stored.commit(changes, check=self._delivery.check_delivered if needs_check else None)
+        reads = list(self._unchecked_reads.values())
+        self._unchecked_reads.clear()
+        trims_unchecked = trimmed_count > max(self._delivery.checked, self._delivery.trimmed)
+        check = partial(self._check_logs, reads, has_outputs=trims_unchecked)
+        await self._stored.commit(changes, check if reads or trims_unchecked else None)
         self._delivery.trimmed = trimmed_count
         self.positions = positions
         for state in self._states.values():
             state.saved()
         self._delivery.send(entries, delivered_before)
+
+    async def _check_logs(self, reads: list[ConsumerRecord], *, has_outputs: bool) -> None:
+        """Raise OUT_OF_ORDER_SEQUENCE_NUMBER if one of `reads` is lost, or with `has_outputs` a delivered record."""
+        checks = [self._check_read(record) for record in reads]
+        if has_outputs:
+            checks.append(self._delivery.check_delivered())
+        await asyncio.gather(*checks)
+
+    async def _check_read(self, record: ConsumerRecord) -> None:
+        """Raise OUT_OF_ORDER_SEQUENCE_NUMBER if a restart or failover has removed a record from its log."""
+        topic = self._engine.topics.get(record.topic)
+        if topic is None or record.partition >= topic.partitions or record.leader_epoch < 0:
+            return
+        [result] = await self._engine.log.epoch_end([(topic, record.partition, record.leader_epoch)])
+        if 0 <= value_or_raise(result).end_offset <= record.offset:
+            raise KafkaError(
+                ErrorCode.OUT_OF_ORDER_SEQUENCE_NUMBER, f"{record.topic} has lost records that this task has read."
+            )
 
 
 def _build_progress_fields(

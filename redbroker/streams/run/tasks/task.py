@@ -318,6 +318,8 @@ class Task:
 
     def add(self, topic: str, records: Sequence[ConsumerRecord]) -> bool:
         """Add records that were read, and wake the task. Return False if it has enough of this topic for now."""
+        if records and self.inputs.by_topic[topic].source.internal:
+            self.commits.note_internal_record(records[-1])
         self._warn_of_missed_records(self.inputs.by_topic[topic], records)
         self.context.fetch_count += 1
         records = self._failures.remove_duplicates(records)
