@@ -199,7 +199,7 @@ ENDLESS_LOOPS = {
     "app/jobs/queue.py": "keep_schedules",
     "app/jobs/scheduler.py": "_send_whenever_due",
     "app/jobs/sets/keeper.py": "run",
-    "app/streams/runner.py": """_read_records _run_task _follow_upstream _watch_quiet_tasks _keep_topics
+    "app/streams/runner.py": """_read_records _run_task _follow_upstream _watch_silence _keep_topics
         _commit_regularly _check_commits_regularly""",
     "streams/run/tasks/task.py": "run",
     # The next poll of the consumer raises the error.

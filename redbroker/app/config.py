@@ -65,9 +65,9 @@ class StreamsConfig(ClientConfig):
     )
     strict_order: bool = Field(
         False,
-        description="A partition without records follows the time of the others, so that its delayed results reach"
-        " `process`, `to_table`, `ttl` and joined tables in order. Records of a producer that is behind can then be"
-        " late.",
+        description="Live records and delayed results wait for all partitions, so that they reach `process`, `to_table`"
+        " and `ttl` in order. Delayed results also do so for joined tables. A silent partition is awaited for `idle`,"
+        " or else for 10 seconds.",
     )
 
 

@@ -96,7 +96,7 @@ def _describe_source(source: Operation, senders: dict[str | None, str]) -> list[
     elif source.topic in senders:
         notes.append(f"is not awaited: the task is in a cycle with {senders[source.topic]}")
     if plan.delay_ms is not None:
-        notes.append(f"is up to {_format_span(plan.delay_ms[1])} behind the stream time")
+        notes.append(f"is up to {format_span(plan.delay_ms[1])} behind the stream time")
     return notes
 
 
@@ -119,14 +119,14 @@ def _describe_operations(part: SubtopologyDescription) -> list[str]:
 def _format_delay(min_ms: int, max_ms: int) -> str:
     if max_ms == 0:  # timers, and rows that expire
         return "until they are due"
-    if _format_span(min_ms) == _format_span(max_ms):
-        return f"for {_format_span(max_ms)}"
+    if format_span(min_ms) == format_span(max_ms):
+        return f"for {format_span(max_ms)}"
     if min_ms <= 1:
-        return f"for up to {_format_span(max_ms)}"
-    return f"for {_format_span(min_ms)} to {_format_span(max_ms)}"
+        return f"for up to {format_span(max_ms)}"
+    return f"for {format_span(min_ms)} to {format_span(max_ms)}"
 
 
-def _format_span(span_ms: int) -> str:
+def format_span(span_ms: int) -> str:
     """Format a duration such as `1h 10m`."""
     # Each inclusive limit on the way adds 1 ms to a delay, which would only confuse the reader.
     if span_ms > 1_000 and span_ms % 1_000 < 10:

@@ -9,6 +9,7 @@ from redbroker.admin.reports import streams
 from redbroker.admin.reports.streams import ApplicationSnapshot, TaskRow
 from redbroker.base.units import format_count
 from redbroker.cli.output import build_table, select_columns
+from redbroker.cli.streams_plan_view import format_span
 from redbroker.operations.wording import format_size
 
 if TYPE_CHECKING:
@@ -78,7 +79,7 @@ async def _measure_task(
 
 
 def render(application: Application, state: SnapshotWithStores) -> RenderableType:
-    """Return the page of `streams describe`: a headline, the graph, the tasks, the stores, and the dropped records."""
+    """Return the page of `streams describe`: a headline, the graph, tasks, waits, stores, and dropped records."""
     from rich.console import Group as Lines
 
     task_rows = [_build_task_row(task) for task in state["tasks"]]
@@ -87,7 +88,7 @@ def render(application: Application, state: SnapshotWithStores) -> RenderableTyp
     lines: list[RenderableType] = [_format_headline(application.id, state)]
     if task_rows:
         lines += ["", *str(application).splitlines()]
-    for rows in (task_rows, store_rows, state["dropped"], state.get("joins")):
+    for rows in (task_rows, _build_wait_rows(application, state), store_rows, state["dropped"], state.get("joins")):
         if rows:
             lines += ["", build_table(rows)]
     return Lines(*lines)
@@ -112,6 +113,23 @@ def _format_headline(application_id: str, state: ApplicationSnapshot) -> str:
         parts.append(f"{format_count(unmatched_count, 'record')} without a row")
     parts += [f"{topic} is deleted" for topic in state["missing_topics"]]
     return "  ".join(parts)
+
+
+def _build_wait_rows(application: Application, state: ApplicationSnapshot) -> list[dict[str, object]]:
+    """Return for each subtopology that awaits silent partitions how long it does so, and which it awaits now."""
+    rows: list[dict[str, object]] = []
+    for part in application.parts:
+        waits = [format_span(wait_ms) for wait_ms in dict.fromkeys([part.wait_ms, part.own_wait_ms]) if wait_ms]
+        if not waits or not part.operations:
+            continue
+        if len(waits) > 1:
+            waits[1] += " if silent in all topics"
+        awaited = [task["waits_for"] for task in state["tasks"] if task["subtopology"] == part.name]
+        waiting_for = ", ".join(dict.fromkeys(filter(None, awaited))) or None
+        rows.append(
+            {"subtopology": part.name, "awaits_silent_partition": ", or ".join(waits), "waiting_for": waiting_for}
+        )
+    return rows
 
 
 def _build_task_row(task: TaskRow) -> dict[str, object]:

@@ -333,5 +333,6 @@ class AppSettings(MainSettings, Naming, Sending, Reading, ConnectionSettings, to
     timestamp_after_max_ms: int | Span
     """A record of a stream fails if its timestamp is further in the future. It would make all later records late."""
     strict_order: bool
-    """A partition without records follows the time of the others, so that its delayed results reach `process`,
-    `to_table`, `ttl` and joined tables in order. Records of a producer that is behind can then be late."""
+    """Live records and delayed results wait for all partitions, so that they reach `process`, `to_table` and `ttl` in
+    order. Delayed results also do so for joined tables. A silent partition is awaited for `idle`, or else for 10
+    seconds."""

@@ -137,7 +137,10 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           noted <lookup> deleted   time of the latest deletion in its table
                           due        stream time of its next delayed results for an internal topic
                           wanted     time of a record that waits for the delayed results of other tasks
-                          lag        the most by which a write was behind other tasks, see streams/state/silence.py
+                          reached    what `time` would be without the wait for silent partitions
+                          awaits     "<topic>:<partition>": the slowest partition for which it waits
+                          read <topic>             how far it has read an event topic, see streams/state/stored_waits.py
+                          reached <topic>          what `sent` would be without the wait for silent partitions
                           held <topic>             "<commit> <due> <delay>" of the results that it holds back for an
                                                    internal topic. Only valid while that is the last commit
                           in <topic>               next offset to read

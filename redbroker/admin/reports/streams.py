@@ -41,6 +41,8 @@ class TaskRow(TypedDict):
     inputs: list[InputRow]
     stream_time: str | None
     stream_time_ms: int | None
+    waits_for: str | None
+    """The slowest partition for which its stream time waits, as `topic:partition`."""
     # The numbers of dropped records. They are None if a process of version 0.7 has the task, which does not store them.
     late: int | None
     skipped: int | None
@@ -155,6 +157,7 @@ def _build_task_row(
     last_owner = task.fields["owner"]
     # The field `seen` has the stream time. It is missing or negative before the first record.
     stream_time_ms = int(task.fields["seen"] or -1)
+    awaited = task.fields["awaits"]
     has_stream_time = stream_time_ms >= 0
     return {
         "subtopology": subtopology.name,
@@ -164,6 +167,7 @@ def _build_task_row(
         "inputs": task.inputs,
         "stream_time": _format_utc_time(stream_time_ms) if has_stream_time else None,
         "stream_time_ms": stream_time_ms if has_stream_time else None,
+        "waits_for": awaited.decode() if awaited and is_assigned else None,
         "late": _sum_dropped(dropped, "late") if task.is_counting else None,
         "skipped": _sum_dropped(dropped, "skipped") if task.is_counting else None,
         "dead": _sum_dropped(dropped, "dead") if task.is_counting else None,
@@ -200,7 +204,7 @@ async def _load_tasks(
 
     sources = [operation for operation in subtopology.operations if operation.operation == "source"]
     topics = sorted(source.topic for source in sources if source.topic)
-    field_names = ["owner", "seen", "epoch", "counting", "uncounted", "dropped", "unmatched"]
+    field_names = ["owner", "seen", "epoch", "counting", "uncounted", "dropped", "unmatched", "awaits"]
     field_names += [f"in {topic}" for topic in topics]  # the next offset in each topic
     prefix = engine.settings.key_prefix
     tasks = []

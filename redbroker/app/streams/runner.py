@@ -46,12 +46,12 @@ from redbroker.streams.advice.starts import TABLE_LACKS_ROWS
 from redbroker.streams.plan.continuation import check_partition
 from redbroker.streams.plan.nodes import Subtopology
 from redbroker.streams.plan.plan import Plan
+from redbroker.streams.plan.waits import find_waits
 from redbroker.streams.run.batch_size import Turns
 from redbroker.streams.run.counts import COMMITS, Counts
 from redbroker.streams.run.outputs.delivery import SENT
-from redbroker.streams.run.tasks.inputs import LIVE_MS
 from redbroker.streams.run.tasks.purge import purge_regularly
-from redbroker.streams.run.tasks.quiet_tasks import QUIET_LOOK_S, QuietTasks
+from redbroker.streams.run.tasks.silence_watch import SilenceWatch, list_wait_lengths_ms
 from redbroker.streams.run.tasks.sizes import StoreSizes
 from redbroker.streams.run.tasks.task import Task
 from redbroker.streams.run.tasks.upstream import Upstream
@@ -126,11 +126,21 @@ class StreamRunner(Runner, RebalanceListener):
         for warning in list_shape_warnings(plan, application_id, strict_order=config.strict_order):
             warning.log()
         self._engine = require_redis(connection.engine)
-        in_flight_ms = 0 if isinstance(clock, ManualClock) else LIVE_MS  # the clock of a test stands still meanwhile
+        self._waits = find_waits(plan, strict_order=config.strict_order)
+        if isinstance(clock, ManualClock):  # the clock of a test stands still, so no wait would end
+            self._waits = {subtopology: waits.keep_only_following() for subtopology, waits in self._waits.items()}
         self._upstream = Upstream(
-            self._engine, application_id, subtopologies, clock.now_ms, in_flight_ms, strict_order=config.strict_order
+            self._engine,
+            application_id,
+            subtopologies,
+            clock.now_ms,
+            strict_order=config.strict_order,
+            waits=self._waits,
         )
-        self._quiet_tasks = QuietTasks(self._engine, application_id, subtopologies, clock.now_ms)
+        self._silence_watches = [
+            SilenceWatch(self._engine, application_id, self._waits, clock.now_ms, wait_ms)
+            for wait_ms in list_wait_lengths_ms(self._waits.values())
+        ]
         self.consumer = Consumer(
             storage=connection,
             group_id=application_id,
@@ -159,8 +169,7 @@ class StreamRunner(Runner, RebalanceListener):
         loops += self._watch_commits(), self._check_commits_regularly()
         if any(source.internal for source in self._plan.sources.values()):
             loops += self._follow_upstream(), purge_regularly(self._engine, self.tasks)
-        if self._quiet_tasks.subtopologies:
-            loops.append(self._watch_quiet_tasks())
+        loops += map(self._watch_silence, self._silence_watches)
         return [self._supervisor.start(loop) for loop in loops]
 
     async def _drain(self) -> None:
@@ -232,7 +241,7 @@ class StreamRunner(Runner, RebalanceListener):
                 due_steps.append(DueStep("run", task_name, reason=self._task_errors.get(name)))
                 continue
             due_steps += task.commits.list_due_steps(task_name)
-            if task.is_busy:
+            if task.is_busy and not task.has_waiting_records:
                 reason = task.commits.error or "a function of the task has not returned"
                 due_steps.append(DueStep("handle", task_name, task.commits.number, reason, busy_limit_s))
         return due_steps
@@ -276,8 +285,11 @@ class StreamRunner(Runner, RebalanceListener):
             return False
         # A task that waits for the tasks upstream may be able to continue once it learns how far they are. It can also
         # learn that from `_follow_upstream` meanwhile, and then this call finds nothing new. The markers show both.
-        await self._quiet_tasks.refresh(self.tasks.values())
+        for watch in self._silence_watches:
+            await watch.refresh(list(self.tasks.values()))
         await self._upstream.refresh(list(self.tasks.values()))
+        if any(task.has_waiting_result for task in self.tasks.values()):
+            return False
         return idle_markers == self._list_idle_markers()
 
     def _list_idle_markers(self) -> list[tuple[int, int] | None]:
@@ -384,12 +396,14 @@ class StreamRunner(Runner, RebalanceListener):
                 async with timeout(UPSTREAM_S):
                     await self._blocked.wait()
 
-    async def _watch_quiet_tasks(self) -> None:
-        """Let the tasks of quiet partitions follow the time of the others. Runs until cancelled."""
+    async def _watch_silence(self, watch: SilenceWatch) -> None:
+        """Let tasks go on without the partitions that have been silent for a whole wait. Runs until cancelled."""
         while True:
             with contextlib.suppress(KafkaError):  # the next round tries again
-                await self._quiet_tasks.refresh(self.tasks.values())
-            await sleep_to_tick(QUIET_LOOK_S)
+                released = await watch.refresh(list(self.tasks.values()))
+                if any(task.awaited_topics for task in released):
+                    await self._upstream.refresh(released)
+            await sleep_to_tick(watch.get_interval_s())
 
     async def _commit_regularly(self) -> None:
         """Commit the offsets of all tasks to the consumer group every `COMMIT_S`, until cancelled.
@@ -463,10 +477,11 @@ class StreamRunner(Runner, RebalanceListener):
                 await self.consumer.commit(offsets, timeout_ms=COMMIT_TIMEOUT_MS)
             except KafkaError:
                 # Producers may be unable to reach Redis, too, and still hold records. So restart the wait after which
-                # the tasks consider their input idle, or their partition quiet.
+                # the tasks consider their input idle, or a partition silent.
                 for task in self.tasks.values():
                     task.time.note_arrival(self._clock.now_ms())
-                    task.time.silence.interrupt()
+                for watch in self._silence_watches:
+                    watch.restart()
 
     # --- tasks ---------------------------------------------------------------------------------------------------
 
@@ -491,6 +506,7 @@ class StreamRunner(Runner, RebalanceListener):
                 turns=self._turns,
                 spans=self._spans,
                 overtakable=self._upstream.overtakable,
+                waits=self._waits[subtopology],
             )
             try:
                 await self._recreate_missing_topics()

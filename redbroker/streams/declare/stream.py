@@ -325,8 +325,8 @@ class Stream(Flow[K, V]):
 
         on_timer   `on_timer(key, ctx)` is called when a timer of `ctx.set_timer` is due
         store      the name of the state, for `app.query`
-        idle       without records for so long, the stream time goes on with the clock, so that the last timers come,
-                   too
+        idle       how long a silent partition is awaited. If all are silent for so long, the stream time goes on
+                   with the clock, so that the last timers come
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the function has other parameters, if `idle` is wrong, or
         if the name is taken.
@@ -488,12 +488,14 @@ class Stream(Flow[K, V]):
         within          largest difference of the times of partners. `before` and `after` replace it for partners that
                         are earlier or later than the record of this stream
         grace           how long records can be out of order. Records without a partner come out after window and grace
-        idle            without records for so long, the stream time goes on with the clock, so the last ones come out
+        idle            how long a silent partition is awaited. If all are silent for so long, the stream time goes on
+                        with the clock, so that the last ones come out
 
         For a table with `history`:
 
         grace           wait so long for late changes of the table before a record is joined
-        idle            without records for so long, the stream time goes on with the clock, so the last ones are joined
+        idle            how long a silent partition is awaited. If all are silent for so long, the stream time goes on
+                        with the clock, so that the last ones are joined
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if an argument does not fit the other side, if two streams
         have no window, or if a function has other parameters.
@@ -728,7 +730,8 @@ class Grouped(Flow[K, V]):
                     that an open session takes is not sent there
         retention   how long after its start a window is kept for queries, in stream time; for sliding windows and
                     sessions: after their end. Default: until no record can change it
-        idle        without records for so long, the stream time goes on with the clock, so the last windows close, too
+        idle        how long a silent partition is awaited. If all are silent for so long, the stream time goes on
+                    with the clock, so that the last windows close
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if `windows` is something else, if a duration is wrong, or if
         `retention` is shorter than a window with its grace.
@@ -972,8 +975,8 @@ class Grouped(Flow[K, V]):
 
         on_timer   `on_timer(key, ctx)` is called when a timer of `ctx.set_timer` is due
         store      the name of the state, for `app.query`
-        idle       without records for so long, the stream time goes on with the clock, so that the last timers come,
-                   too
+        idle       how long a silent partition is awaited. If all are silent for so long, the stream time goes on
+                   with the clock, so that the last timers come
 
         Raises a KafkaError with STREAMS_INVALID_TOPOLOGY if the function has other parameters, if `idle` is wrong, or
         if the name is taken.

@@ -9,6 +9,7 @@ from redbroker.streams.plan.fingerprint import compute_fingerprint
 from redbroker.streams.plan.nodes import Node
 from redbroker.streams.plan.plan import Plan
 from redbroker.streams.plan.timing import Timing
+from redbroker.streams.plan.waits import find_waits
 from redbroker.streams.state.description import (
     Application,
     Operation,
@@ -25,7 +26,7 @@ def describe_plan(plan: Plan, application_id: str, partition_counts: Mapping[str
     origins = _find_origins(plan)
     timing = Timing(plan.subtopologies)
     parts = []
-    for subtopology in plan.subtopologies:
+    for subtopology, waits in find_waits(plan).items():
         topics = sorted(source.topic for source in subtopology.sources)
         stores = {}
         for node in subtopology.nodes:
@@ -38,6 +39,8 @@ def describe_plan(plan: Plan, application_id: str, partition_counts: Mapping[str
             partitions=max(partition_counts.get(topic, 0) for topic in topics),
             operations=[_describe_operation(plan, timing, node) for node in subtopology.nodes],
             stores=stores,
+            wait_ms=waits.wait_ms if waits.meets_others else None,
+            own_wait_ms=waits.follow_after_ms if waits.followed_topics else None,
         )
         parts.append(part)
     return Application(id=application_id, parts=parts, orders=plan.types.get_field_orders())

@@ -87,7 +87,7 @@ class Node(Freezable):
     ports           the method of the operator that gets the records of each parent
     stores          the names of its stores
     format          the format of its first store; None if queries cannot read that store
-    idle_ms         after so long without records, the stream time goes on with the clock
+    idle_ms         how long a silent partition is awaited. If all are silent, the time then goes on with the clock
     delay           how long it holds records back; None if it has no results that come when they are due. For the
                     source of an internal topic, it is planned
     is_timed        whether its delayed work must be done before the task processes any later record, of any topic

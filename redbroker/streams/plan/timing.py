@@ -43,6 +43,10 @@ class Timing:
         source = self._sources[topic]
         return source.is_awaited and source.depends_on_time
 
+    def is_ordered_topic(self, topic: str) -> bool:
+        """Return whether the order of the records in an internal topic can change a result."""
+        return self._sources[topic].depends_on_order
+
     def find_needed(self, senders: Iterable[Subtopology]) -> set[Subtopology]:
         """Return the subtopologies whose state says how far these are: all upstream of them, and the peers of those."""
         needed: set[Subtopology] = set()

@@ -166,6 +166,8 @@ class SubtopologyDescription(Described):
     internal     those of the topics that only the application uses
     operations   those of the process that started last
     stores       its stores by name, also those of earlier versions
+    wait_ms      how long a silent partition holds up the others; None if it holds up none
+    own_wait_ms  how long the results of a silent partition itself wait; None if it holds none
     """
 
     name: str
@@ -174,6 +176,8 @@ class SubtopologyDescription(Described):
     internal: list[str] = []
     operations: list[Operation]
     stores: dict[str, StoredState]
+    wait_ms: int | None = None
+    own_wait_ms: int | None = None
 
     def __str__(self) -> str:
         tasks = ""

@@ -1,101 +1,140 @@
-"""Distinguishes a quiet partition from one whose producer is behind. No I/O: see `run/tasks/quiet_tasks.py`.
+"""When the stream time stops waiting for silent partitions. No I/O: see `run/tasks/silence_watch.py`.
 
-    clock            0 s     1 s     2 s     3 s     4 s     5 s
-    the others       12:00   12:05   12:10   12:15   12:20   12:25
-    this partition   write   ·       ·       ·       ·       ·
-    may follow to                                    12:00   12:05
+The rule: a time is *overdue* when a partition has reached it a whole wait ago, unless earlier records are still coming
+in. With a wait of 10 s:
 
-The rule: a task may go to the time that the others had a while ago, if it has processed all its records, and none was
-written since. That while is `QUIET_MS`, plus twice the largest lag that was seen. So a producer that is behind, if
-only at times, sets the time of its partition. And the task stays `STALL_MS` behind the clock, in case it stalls.
+    clock           0 s           8 s           10 s       18 s
+    partition 0     9:00…21:00    ·             ·          ·
+    partition 1     ·             9:00…20:00    ·          ·
+    partition 2     ·             ·             ·          ·
+    overdue         nothing       nothing       nothing    21:00
+
+So a loader is awaited for as long as none of its pauses takes a whole wait, and so is a producer that is behind.
 """
 
 from __future__ import annotations
 
-from collections import deque
+import math
+from collections import defaultdict, deque
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
-QUIET_MS = 4_000
-"""How long a partition without lag must be silent. The retries of a producer take less."""
-PATIENCE_MAX_MS = 3_600_000
-"""How long a partition with any lag must be silent at most."""
-STALL_MS = 900_000
-"""How long a producer of live records can stall without loss, as in a deployment."""
+Partition = tuple[str, int]
 
 
-class Look(NamedTuple):
-    """What is known of one task at one moment.
+class Reading(NamedTuple):
+    """How far a task has read one partition, also if it has not processed all these records.
 
-    others_ms   the largest stream time of the other tasks of its subtopology; -1 if it is unknown
-    own_ms      its own stream time
-    end         the sum of the end offsets of its topics, with open transactions. It was read after `others_ms`
-    is_done     whether it has processed all these records
+    offset       after the last record
+    time_ms      the largest time of the records
+    resumed_ms   the time of the first record after the last pause
+    """
+
+    offset: int = 0
+    time_ms: int = -1
+    resumed_ms: int = -1
+
+
+@dataclass
+class Write:
+    """The records that a partition has got between two looks.
+
+    before_ms   the time of the partition before them
+    first_ms    its time at the first of them; None until that is read
     """
 
     clock_ms: int
-    others_ms: int
-    own_ms: int
-    end: int
-    is_done: bool
+    offset: int
+    before_ms: int = -1
+    first_ms: int | None = None
+
+
+class RecentWrites:
+    """What one partition has got within the wait."""
+
+    def __init__(self) -> None:
+        self.writes: deque[Write] = deque()
+        self.reading = Reading()
+        self._end = 0
+
+    def observe(self, reading: Reading, end: int, clock_ms: int, wait_ms: int) -> None:
+        """Take in how far the partition is read, and where it ends."""
+        if end < self._end:  # a failover has lost records, or the topic was created again
+            self.writes.clear()
+            self._end = 0
+        if end > self._end:
+            self.writes.append(Write(clock_ms, offset=self._end))
+        while self.writes and self.writes[0].clock_ms + wait_ms <= clock_ms:
+            self.writes.popleft()
+        for write in reversed(self.writes):
+            if write.first_ms is not None:
+                break
+            if write.offset < reading.offset:
+                write.before_ms = self.reading.time_ms
+                write.first_ms = max(write.before_ms, min(reading.resumed_ms, reading.time_ms))
+        self.reading = reading
+        self._end = end
+
+    @property
+    def has_backlog(self) -> bool:
+        """Whether records from before the wait are unread."""
+        return self.reading.offset < (self.writes[0].offset if self.writes else self._end)
+
+    @property
+    def reached_ms(self) -> int:
+        """The time that the partition had reached a whole wait ago, as far as it is read."""
+        if self.writes and self.writes[0].first_ms is not None:
+            return self.writes[0].before_ms
+        return self.reading.time_ms
+
+    @property
+    def active_ms(self) -> float:
+        """The earliest time among its recent and its unread records; infinite if it has neither."""
+        if self.writes and self.writes[0].first_ms is not None:
+            return self.writes[0].first_ms
+        return self.reading.time_ms if self.reading.offset < self._end else math.inf
+
+
+class Overdue(NamedTuple):
+    """What follows from the silence of some partitions.
+
+    time_ms         up to this time, the silent ones are not awaited any longer
+    active          those that have got records within the wait
+    is_all_silent   none has, and all are read
+    has_backlog     `time_ms` will grow as fast as the partitions are read
+    """
+
+    time_ms: int = -1
+    active: frozenset[Partition] = frozenset()
+    is_all_silent: bool = False
+    has_backlog: bool = False
 
 
 class Silence:
-    """Follows for how long nothing was written to the partition of one task, and what the others did meanwhile.
+    """Applies the rule for one length of the wait. What a partition has at its first look counts as written then."""
 
-    lag_ms      the most by which a write was behind the time that the others had before it, here or in another task
-    follow_ms   the stream time up to which the task may release what it holds; -1 if it must not follow
-    """
+    def __init__(self, wait_ms: int) -> None:
+        self.wait_ms = wait_ms
+        self._partitions: defaultdict[Partition, RecentWrites] = defaultdict(RecentWrites)
 
-    def __init__(self, lag_ms: int = 0) -> None:
-        self.lag_ms = lag_ms
-        self.follow_ms = -1
-        self._passed_ms = -1  # the latest time that the others had long enough ago
-        self._last_look: Look | None = None
-        self._others_before_write_ms: int | None = None  # set until the task has processed that write
-        self._waiting: deque[Look] = deque()  # the looks of this silence at which the others had gone on
+    def observe(self, readings: Mapping[Partition, Reading], ends: Mapping[Partition, int], clock_ms: int) -> None:
+        """Take in a look at some partitions. `ends` include open transactions, and were loaded after the readings."""
+        for partition, end in ends.items():
+            self._partitions[partition].observe(readings[partition], end, clock_ms, self.wait_ms)
 
-    @property
-    def _patience_ms(self) -> int:
-        """How long the partition must be silent after the others have reached a time."""
-        return min(QUIET_MS + 2 * self.lag_ms, PATIENCE_MAX_MS)
+    def restart(self) -> None:
+        """Begin the wait again, because producers may have been unable to write."""
+        self._partitions.clear()
 
-    def may_reach(self, due_ms: float, others_ms: int, clock_ms: int) -> bool:
-        """Return whether a look could bring `follow_ms` nearer to `due_ms` now. If not, its request can be saved."""
-        if due_ms > others_ms:
-            return False
-        if due_ms <= self._passed_ms:
-            return due_ms <= clock_ms - STALL_MS
-        return not self._waiting or self._waiting[0].clock_ms + self._patience_ms <= clock_ms
-
-    def note_record(self, time_ms: int) -> None:
-        """End the silence, and measure the lag of a record. By the next look, later records may have caught up."""
-        self.interrupt()
-        look = self._last_look
-        if look is not None and look.is_done and time_ms >= 0:  # so the record was written after that look
-            self.lag_ms = max(self.lag_ms, look.others_ms - max(look.own_ms, time_ms))
-
-    def interrupt(self) -> None:
-        """Begin the wait again, because a record has arrived, or producers may have been unable to write."""
-        self.follow_ms = -1
-        self._passed_ms = -1
-        self._waiting.clear()
-
-    def observe(self, look: Look) -> None:
-        """Take in the next look, and update `lag_ms` and `follow_ms`."""
-        last_look = self._last_look
-        self._last_look = look
-        if last_look is not None and look.end != last_look.end:
-            self._others_before_write_ms = last_look.others_ms
-            self.interrupt()
-        if not look.is_done:
-            self.interrupt()
-            return
-        if self._others_before_write_ms is not None:
-            self.lag_ms = max(self.lag_ms, self._others_before_write_ms - look.own_ms)
-            self._others_before_write_ms = None
-        latest_ms = self._waiting[-1].others_ms if self._waiting else self._passed_ms
-        if look.others_ms > latest_ms:
-            self._waiting.append(look)
-        while self._waiting and self._waiting[0].clock_ms + self._patience_ms <= look.clock_ms:
-            self._passed_ms = self._waiting.popleft().others_ms
-        self.follow_ms = max(-1, min(self._passed_ms, look.clock_ms - STALL_MS))
+    def find_overdue(self, partitions: Iterable[Partition]) -> Overdue:
+        """Return what is overdue among some partitions of the last look."""
+        recent = {partition: self._partitions[partition] for partition in partitions}
+        reached_ms = max(writes.reached_ms for writes in recent.values())
+        behind = [writes for writes in recent.values() if writes.active_ms < reached_ms]
+        return Overdue(
+            time_ms=min((writes.reached_ms for writes in behind), default=reached_ms),
+            active=frozenset(partition for partition in recent if recent[partition].writes),
+            is_all_silent=all(writes.active_ms == math.inf for writes in recent.values()),
+            has_backlog=any(writes.has_backlog for writes in recent.values()),
+        )

@@ -1,20 +1,17 @@
 """The stream time of a task: the time up to which all its records have arrived.
 
-A task that reads topics of the application goes by the timestamps: its time is the largest one that it has processed.
-
-Behind an internal topic this would be wrong, because several tasks send to it, and some may be far behind the others,
-for example when an application processes the records of last year. So there, neither records nor the time can pass a
-task upstream which has more to process:
+Two limits hold it back. The first is for records that are written, but not processed yet. Several tasks send to an
+internal topic, and some may be far behind. Neither records nor the time pass a sender that has more to process, or a
+result that it holds back (`run/tasks/senders.py`):
 
     orders:0 ─► task 0, at 12:05 ─┐
-    orders:1 ─► task 1, at 09:30 ─┼─► internal topic ─► this task: 09:30, although 12:05 is there
-    orders:2 ─► task 2, at its end ─┘
+    orders:1 ─► task 1, at 09:30 ─┼─► internal topic ─► this task takes records up to 09:30, although 12:05 is there
+    orders:2 ─► task 2, at 08:00, and at its end ─┘
 
-The rule: a task's time passes T, and it takes a record with the time T, only when each of its inputs is known to have
-nothing earlier, as of a moment after that T was written. For an internal topic, that includes the results that its
-senders hold back (`run/tasks/senders.py`).
+The second is for records that are not written yet. The time stays at 08:00 until `orders:2` goes on, or has been silent
+for a whole wait (`run/tasks/partition_wait.py`).
 
-Whether a record is late depends on the task upstream that first read it, and on what is closed already. So a replay
+Whether a record is late depends on the records before it in its partition, and on what is closed already. So a replay
 drops no record that was in time in the live run.
 """
 
@@ -29,7 +26,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from redbroker.base.resent_header import CORRECTED_HEADER, RESENT_HEADER
 from redbroker.base.types import format_record_position
 from redbroker.streams.state.marks import MARKS
-from redbroker.streams.state.silence import Silence
 
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
@@ -45,7 +41,8 @@ which decides whether it is late, then with the time of that earlier record.
 """
 INTERNAL_HEADERS = frozenset((STREAM_TIME_HEADER, RESENT_HEADER, CORRECTED_HEADER, *MARKS))
 IDLE_CAUSE = "the clock, because of idle="
-QUIET_CAUSE = "the other partitions, while this one got no records"
+QUIET_CAUSE = "the other partitions, while that of the record was silent"
+SavedTime = tuple[int, int, int, Mapping[str, int]]
 
 
 class Held(NamedTuple):
@@ -69,6 +66,21 @@ class Held(NamedTuple):
         return first
 
 
+class Passed(NamedTuple):
+    """How far all partitions are whose events come through internal topics. Infinite if there are none.
+
+    time_ms      no sender will send a record that needs an earlier stream time
+    records_ms   records up to this time need not wait. It is later if they are results that the senders have held
+    """
+
+    time_ms: float = math.inf
+    records_ms: float = math.inf
+
+    def raise_to(self, other: Passed) -> Passed:
+        """Return the later of each of the two times."""
+        return Passed(*map(max, self, other))
+
+
 class Limit(NamedTuple):
     """How far the tasks upstream, which send to this task's internal topics, were at one moment.
 
@@ -81,6 +93,7 @@ class Limit(NamedTuple):
     latest_ms    the latest time that this task had read or seen before that moment; -1 if there is none
     held         the results that they held back
     rows         the limits of topics with reference data: see `run/tasks/row_limits.py`
+    passed       how far the partitions upstream were, also those that were read to their end
     """
 
     slowest_ms: float
@@ -89,6 +102,7 @@ class Limit(NamedTuple):
     latest_ms: int = -1
     held: Held = Held()
     rows: Mapping[str, RowLimit] = MappingProxyType({})
+    passed: Passed = Passed(-1, -1)
 
 
 class StreamTime:
@@ -96,15 +110,19 @@ class StreamTime:
 
     Tasks upstream are those that send to the internal topics that this task reads.
 
-    now_ms     all timers and windows that are due up to this time are done. It never goes back
-    seen_ms    the largest time of a record, of this task or of one upstream
-    limit_ms   all records before this time have arrived, as far as the tasks upstream know. Infinite without such tasks
-    held_ms    the earliest time among the results that tasks upstream hold back (`held_upstream`), and the records that
-               are read, but must wait behind a later one to keep the order of their sender. Nothing after it is due
-    wanted_ms  the task has a record with this time, which waits for results that are held back upstream. The senders
-               find it in the task's commit, and follow it
-    silence    how far the task may follow the other partitions, because its own is quiet
-    causes     for messages: what has moved the stream time (here or upstream) to a time, by that time
+    now_ms        all timers and windows that are due up to this time are done. It never goes back
+    reached_ms    where `now_ms` would be if the task did not wait for records that are not written yet
+    seen_ms       the largest time of a record, of this task or of one upstream
+    topic_ms      the largest time of a record in each event topic that the task reads itself
+    limit_ms      all written records before this time have arrived. Infinite without tasks upstream
+    complete_ms   no earlier records are expected to be written. Infinite if the task waits for no partitions
+    overdue_ms    up to this time, silent partitions are not awaited any longer
+    follow_ms     up to this time, the task may release what it holds, although its own partition has not reached it
+    held_ms       the earliest time among the results that tasks upstream hold back (`held_upstream`), and the records
+                  that must wait behind a later one to keep the order of their sender. Nothing after it is due
+    wanted_ms     the task has a record with this time, which waits for results that are held back upstream. The senders
+                  find it in the task's commit, and follow it
+    causes        for messages: what has moved the stream time (here or upstream) to a time, by that time
     """
 
     def __init__(self, fields: Mapping[str, bytes], *, internal: bool) -> None:
@@ -115,6 +133,14 @@ class StreamTime:
         self.now_ms = int(fields.get("time", -1))
         self.seen_ms = int(fields.get("seen", -1))
         self.limit_ms = self.now_ms if internal else math.inf
+        self.reached_ms = self.now_ms
+        self.topic_ms: Mapping[str, int] = {}
+        self._has_one_topic = False  # the task reads only one topic of the application
+        self.complete_ms = math.inf
+        self.passed_upstream = Passed()
+        self.overdue_ms = -1
+        self.follow_ms = -1
+        self._missed_ms = -1  # the last closed time that a record has got, because its own partition was behind it
         self.held_ms = math.inf
         self.held_upstream = Held()
         self.row_limits: dict[str, RowLimit] = {}  # the `rows` of the last limit
@@ -124,9 +150,25 @@ class StreamTime:
         self._seen_clock_ms = 0  # the clock when `seen_ms` was up to date
         self.fastest_upstream_ms = -1  # the largest stream time of a task upstream
         self._pending_limit: Limit | None = None
-        self.silence = Silence(int(fields.get("lag", 0)))
         self.causes = read_cause(fields.get("cause"))
         self._last_batch: tuple[Sequence[int], Sequence[ConsumerRecord]] = (), ()
+
+    def begin_waiting(self, topic_ms: Mapping[str, int], *, has_senders: bool, has_one_topic: bool) -> None:
+        """Wait for the event topics that have these times, and with `has_senders` for those upstream."""
+        self.topic_ms = topic_ms
+        self._has_one_topic = has_one_topic
+        self.complete_ms = self.now_ms
+        self.overdue_ms = self.now_ms
+        if has_senders:
+            self.passed_upstream = Passed(self.now_ms, self.now_ms)
+
+    def save(self) -> SavedTime:
+        """Return what `restore` needs to undo a batch."""
+        return self.now_ms, self.reached_ms, self.seen_ms, self.topic_ms
+
+    def restore(self, saved: SavedTime) -> None:
+        """Go back to the time before a batch that has failed."""
+        self.now_ms, self.reached_ms, self.seen_ms, self.topic_ms = saved
 
     def observe_records(self, times_ms: Sequence[int], records: Sequence[ConsumerRecord] = ()) -> list[int]:
         """Move `seen_ms` over records of an application's topic, and return the stream time at each of them.
@@ -142,8 +184,43 @@ class StreamTime:
                 seen_ms = time_ms
             stream_times_ms.append(seen_ms)
         self.seen_ms = seen_ms
+        if self.topic_ms:
+            stream_times_ms = self._observe_by_topic(times_ms, records, stream_times_ms)
         self._last_batch = (stream_times_ms, records)
         return stream_times_ms
+
+    def _observe_by_topic(
+        self, times_ms: Sequence[int], records: Sequence[ConsumerRecord], seen_times_ms: list[int]
+    ) -> list[int]:
+        """Move `topic_ms`, and return the stream time at each record, so that no topic makes another one late.
+
+        That is the time of the record's own topic, unless a later one is closed. `seen_times_ms` has the largest time
+        of all topics at each record.
+        """
+        topic_ms = dict(self.topic_ms)
+        self.topic_ms = topic_ms
+        if self._has_one_topic:
+            [(topic, own_ms)] = topic_ms.items()
+            if max(own_ms, times_ms[0]) == seen_times_ms[0]:  # the usual case, which needs no loop
+                topic_ms[topic] = seen_times_ms[-1]
+                return seen_times_ms
+        complete_ms = int(self.complete_ms)
+        stream_times_ms = []
+        for time_ms, record, seen_ms in zip(times_ms, records, seen_times_ms, strict=True):
+            own_ms = topic_ms.get(record.topic, seen_ms)
+            if time_ms > own_ms:
+                own_ms = time_ms
+                topic_ms[record.topic] = time_ms
+            if own_ms < seen_ms and own_ms < complete_ms:
+                own_ms = min(seen_ms, complete_ms)
+                self._missed_ms = own_ms
+            stream_times_ms.append(own_ms)
+        return stream_times_ms
+
+    def complete_observed(self) -> None:
+        """Raise `complete_ms` to the time that all event topics have passed with the observed records."""
+        if self.topic_ms:
+            self.complete_ms = max(self.complete_ms, min(*self.topic_ms.values(), self.passed_upstream.time_ms))
 
     def describe_cause(self, now_ms: int) -> str:
         """Return what has moved the stream time to `now_ms`: usually the name of a record. Empty if that is unknown.
@@ -156,6 +233,12 @@ class StreamTime:
             return self.causes.get(now_ms, "")
         record = records[index]
         return format_record_position(record.topic, record.partition, record.offset)
+
+    def explain_lateness(self, now_ms: int) -> str:
+        """Return what has given a late record of this batch the stream time `now_ms`. Empty if that is unknown."""
+        cause = self.describe_cause(now_ms)
+        has_missed_wait = now_ms == self._missed_ms and self.complete_ms < math.inf
+        return QUIET_CAUSE if has_missed_wait and cause != IDLE_CAUSE else cause
 
     def observe_internal_records(self, times_ms: Sequence[int], headers: Sequence[Headers]) -> list[int]:
         """Move `seen_ms` over records of an internal topic, and return the stream time at each of them.
@@ -171,6 +254,8 @@ class StreamTime:
             sender_ms = time_ms if not record_headers else read_sender_time(time_ms, record_headers)
             if sender_ms > closed_until_ms:
                 closed_until_ms = max(closed_until_ms, self.cap_due_time(sender_ms))
+            elif sender_ms < closed_until_ms:
+                self._missed_ms = closed_until_ms
             stream_times_ms.append(max(closed_until_ms, sender_ms))
         self.seen_ms = max(self.seen_ms, *stream_times_ms)
         return stream_times_ms
@@ -178,14 +263,17 @@ class StreamTime:
     def cap_due_time(self, now_ms: int) -> int:
         """Return up to which time timers and windows are due before a record with the stream time `now_ms`.
 
-        That is `now_ms`, unless records with earlier times may still be processed. Tasks upstream may still send
-        records from `limit_ms` on, and records from `held_ms` on are read but still wait behind a later one.
+        That is `now_ms`, unless records with earlier times may still be processed, or written.
         """
-        if now_ms <= self.held_ms and now_ms <= self.limit_ms:
+        if now_ms <= self.held_ms and now_ms <= self.limit_ms and now_ms <= self.complete_ms:
             return now_ms
-        return int(min(self.limit_ms, self.held_ms))
+        return int(min(self.limit_ms, self.held_ms, self.complete_ms))
 
-    # --- quiet inputs --------------------------------------------------------------------------------------------
+    def cap_reached_time(self, now_ms: int) -> int:
+        """Return what `cap_due_time` would if the task did not wait for records that are not written yet."""
+        return int(min(now_ms, self.limit_ms, self.held_ms))
+
+    # --- silent inputs -------------------------------------------------------------------------------------------
 
     def note_arrival(self, clock_ms: int) -> None:
         """Note that records have arrived at this time of the clock. The wait for idle inputs begins again."""
@@ -193,12 +281,13 @@ class StreamTime:
         self._seen_clock_ms = clock_ms
 
     def follow_others(self, due_ms: float, next_record_ms: float) -> None:
-        """Move `seen_ms` to the time at which the next held result is due, if `silence` allows that.
+        """Move `seen_ms` to the time at which the next held result is due, if `follow_ms` allows that.
 
         It goes no further, so that as few records as possible are late if the producer was only stalled.
         """
-        if self.seen_ms < due_ms <= min(self.silence.follow_ms, next_record_ms):
+        if self.seen_ms < due_ms <= min(self.follow_ms, next_record_ms):
             self.seen_ms = int(due_ms)
+            self.overdue_ms = max(self.overdue_ms, self.seen_ms)
             self.causes = {self.seen_ms: QUIET_CAUSE}
 
     def note_followed(self, moved_ms: int, clock_ms: int) -> None:
@@ -224,6 +313,7 @@ class StreamTime:
         """Move `seen_ms` forward by the clock time since its last update. Call it when all inputs are idle."""
         self.seen_ms += clock_ms - self._seen_clock_ms
         self._seen_clock_ms = clock_ms
+        self.overdue_ms = max(self.overdue_ms, self.seen_ms)
         self.causes = {self.seen_ms: IDLE_CAUSE}
 
     # --- tasks upstream ------------------------------------------------------------------------------------------
@@ -244,6 +334,7 @@ class StreamTime:
         is_upstream_later = limit.slowest_ms == math.inf and limit.fastest_ms > self.fastest_upstream_ms
         is_limit_later = self._compute_limit_ms(limit) > self.limit_ms
         is_limit_later |= limit.rows != self.row_limits
+        is_limit_later |= self.passed_upstream.raise_to(limit.passed) != self.passed_upstream
         must_ask = limit.latest_ms >= limit.held.release_ms and limit.latest_ms > self.wanted_ms
         if must_ask:
             self.wanted_ms = limit.latest_ms
@@ -265,6 +356,7 @@ class StreamTime:
         self.fastest_upstream_ms = max(self.fastest_upstream_ms, limit.fastest_ms)
         self.limit_ms = max(self.limit_ms, self._compute_limit_ms(limit))
         self.held_upstream = limit.held
+        self.passed_upstream = self.passed_upstream.raise_to(limit.passed)
         self.row_limits = dict(limit.rows)
         self._pending_limit = None
 
@@ -287,13 +379,15 @@ class StreamTime:
         """
         upstream_ms = int(min(self.fastest_upstream_ms, self.limit_ms, next_record_ms))
         self.seen_ms = max(self.seen_ms, upstream_ms)
-        self.now_ms = self.compute_reachable_ms(next_record_ms)
+        reachable_ms = self.compute_reachable_ms(next_record_ms)
+        self.reached_ms = max(self.reached_ms, reachable_ms)
+        self.now_ms = max(self.now_ms, self.cap_due_time(reachable_ms))
         return self.now_ms
 
     def compute_reachable_ms(self, next_record_ms: float) -> int:
-        """Return the time to which `advance` would move `now_ms`."""
+        """Return the time to which `advance` would move `now_ms` if that time was complete."""
         known_ms = max(self.seen_ms, self.fastest_upstream_ms)
-        return max(self.now_ms, self.cap_due_time(int(min(known_ms, next_record_ms))))
+        return max(self.now_ms, self.cap_reached_time(int(min(known_ms, next_record_ms))))
 
 
 def read_cause(stored: bytes | None) -> dict[int, str]:

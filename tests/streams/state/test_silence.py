@@ -1,86 +1,105 @@
-"""The rule for quiet partitions, against a model that keeps the whole history and has no state."""
+"""No record is behind the overdue time while pauses are below the wait, and after a whole wait all is overdue."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from itertools import pairwise
+from random import Random
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
-from redbroker.streams.state.silence import Look, Silence
+from redbroker.streams.state.silence import Overdue, Reading, Silence
+from tests.support.repetitions import seeds
 
-pytestmark = pytest.mark.slow
-
-
-CLOCK_MS = 1_800_000_000_000
-MINUTE_MS = 60_000
-HOUR_MS = 3_600_000
+WAIT_MS = 10_000
+LOOK_MS = 500
+DAY_MS = 86_400_000
 
 
-@st.composite
-def draw_looks(draw: st.DrawFn) -> list[Look]:
-    """Draw looks at a partition whose first record is old, or live."""
-    start_ms = CLOCK_MS - draw(st.sampled_from([0, 20 * MINUTE_MS, 1_000 * HOUR_MS]))
-    looks = [Look(CLOCK_MS, others_ms=start_ms, own_ms=start_ms, end=1, is_done=True)]
-    for _ in range(draw(st.integers(0, 30))):
-        last = looks[-1]
-        is_written = draw(st.sampled_from([False, False, False, True]))
-        own_step_ms = draw(st.sampled_from([0, 500, MINUTE_MS, 3 * HOUR_MS])) if is_written else 0
-        look = Look(
-            clock_ms=last.clock_ms + draw(st.sampled_from([0, 1_000, 3_000, MINUTE_MS, HOUR_MS])),
-            others_ms=last.others_ms + draw(st.sampled_from([0, 500, MINUTE_MS, HOUR_MS])),
-            own_ms=last.own_ms + own_step_ms,
-            end=last.end + is_written,
-            is_done=draw(st.sampled_from([True, True, True, False])),
-        )
-        looks.append(look)
-    return looks
+class Topic:
+    """Partitions whose records are read at once, and a look at them twice a second."""
+
+    def __init__(self, partition_count: int) -> None:
+        self.silence = Silence(WAIT_MS)
+        self.readings = {("sales", number): Reading() for number in range(partition_count)}
+        self.ends = dict.fromkeys(self.readings, 0)
+        self.clock_ms = 0
+        self.overdue = Overdue()
+
+    def write(self, number: int, *times_ms: int, is_read: bool = True) -> None:
+        partition = ("sales", number)
+        self.ends[partition] += len(times_ms)
+        if is_read:
+            latest_ms = max(self.readings[partition].time_ms, *times_ms)
+            self.readings[partition] = Reading(self.ends[partition], latest_ms, resumed_ms=times_ms[0])
+
+    def pause(self, duration_ms: int) -> int:
+        """Let time pass, and return the latest time that was overdue meanwhile."""
+        overdue_ms = -1
+        for _ in range(duration_ms // LOOK_MS):
+            self.clock_ms += LOOK_MS
+            self.silence.observe(self.readings, self.ends, self.clock_ms)
+            self.overdue = self.silence.find_overdue(self.ends)
+            overdue_ms = max(overdue_ms, self.overdue.time_ms)
+        return overdue_ms
 
 
-def compute_promised_ms(looks: Sequence[Look]) -> int:
-    """Return the latest time that the others had long enough ago, with nothing written or unread since."""
-    now = looks[-1]
-    # A look shows the time of a write only if the task has processed it, and nothing after it.
-    processed_ends = {look.end for look in looks if look.is_done}
-    writes = [(before, after) for before, after in pairwise(looks) if before.end != after.end]
-    lags_ms = [max(0, before.others_ms - after.own_ms) for before, after in writes if after.end in processed_ends]
-    patience_ms = min(4_000 + 2 * max(lags_ms, default=0), HOUR_MS)
-    promised_ms = -1
-    for index, look in enumerate(looks):
-        is_silent_since = all(later.is_done and later.end == now.end for later in looks[index:])
-        if is_silent_since and now.clock_ms - look.clock_ms >= patience_ms:
-            promised_ms = look.others_ms
-    return min(promised_ms, now.clock_ms - 15 * MINUTE_MS)
+@pytest.mark.parametrize("seed", seeds(quick=20, total=200))
+def test_a_loader_is_awaited_while_each_pause_is_below_the_wait(seed: int) -> None:
+    dice = Random(seed)
+    numbers = range(dice.randint(2, 8))
+    topic = Topic(len(numbers) + 1)
+    for day_ms in range(0, 3 * DAY_MS, DAY_MS):
+        for number in dice.sample(numbers, len(numbers)):
+            topic.write(number, day_ms + dice.randrange(1_000), day_ms + 5_000)
+            assert topic.pause(dice.randrange(LOOK_MS, WAIT_MS)) < day_ms
+        assert topic.pause(WAIT_MS) == day_ms + 5_000
+        assert topic.overdue.is_all_silent
 
 
-@given(draw_looks())
-def test_a_task_may_follow_exactly_as_far_as_the_model_says(looks: list[Look]) -> None:
-    silence = Silence()
-    for count, look in enumerate(looks, 1):
-        silence.observe(look)
-        assert silence.follow_ms == compute_promised_ms(looks[:count])
+@pytest.mark.parametrize("seed", seeds(quick=5, total=50))
+def test_rare_live_records_are_overdue_after_exactly_one_wait(seed: int) -> None:
+    dice = Random(seed)
+    topic = Topic(50)
+    times_ms = [-1]
+    for _ in range(100):
+        if dice.random() < 0.3:
+            topic.write(dice.randrange(50), topic.clock_ms)
+            times_ms.append(topic.clock_ms)
+        expected_ms = max(time_ms for time_ms in times_ms if time_ms <= max(-1, topic.clock_ms - WAIT_MS))
+        assert topic.pause(LOOK_MS) == expected_ms
 
 
-@given(draw_looks())
-def test_no_look_is_saved_that_would_release_a_result(looks: list[Look]) -> None:
-    silence = Silence()
-    for look in looks:
-        silence.observe(look)
-    for pause_ms in 1_000, 4_000, 15 * MINUTE_MS, HOUR_MS:
-        later = looks[-1]._replace(clock_ms=looks[-1].clock_ms + pause_ms)
-        is_wanted = silence.may_reach(later.others_ms, later.others_ms, later.clock_ms)
-        silence.observe(later)
-        assert is_wanted or silence.follow_ms < later.others_ms
+def test_a_producer_that_is_behind_holds_the_time_until_it_stops() -> None:
+    topic = Topic(2)
+    topic.write(0, DAY_MS)
+    for time_ms in range(20):
+        topic.write(1, time_ms)
+        assert topic.pause(WAIT_MS - LOOK_MS) < time_ms
+    assert topic.pause(WAIT_MS) == DAY_MS
 
 
-def test_the_wait_begins_again_after_an_interruption() -> None:
-    silence = Silence()
-    look = Look(CLOCK_MS, others_ms=HOUR_MS, own_ms=0, end=1, is_done=True)
-    silence.observe(look)
-    silence.interrupt()
-    silence.observe(look._replace(clock_ms=CLOCK_MS + MINUTE_MS))
-    assert silence.follow_ms == -1
-    silence.observe(look._replace(clock_ms=CLOCK_MS + MINUTE_MS + 4_000))
-    assert silence.follow_ms == HOUR_MS
+def test_a_partition_with_unread_records_is_not_silent() -> None:
+    topic = Topic(2)
+    topic.write(0, DAY_MS)
+    topic.write(1, 5)
+    topic.write(1, 6, is_read=False)
+    assert topic.pause(5 * WAIT_MS) == 5
+    assert not topic.overdue.is_all_silent
+
+
+def test_a_backlog_waits_only_once_although_new_records_are_written() -> None:
+    topic = Topic(2)
+    topic.write(0, *range(100), is_read=False)
+    topic.pause(WAIT_MS)
+    for offset in range(1, 100):
+        topic.write(0, DAY_MS, is_read=False)
+        topic.readings["sales", 0] = Reading(offset, time_ms=offset - 1)
+        assert topic.pause(LOOK_MS) == offset - 1
+
+
+def test_the_wait_begins_again_after_an_outage() -> None:
+    topic = Topic(2)
+    topic.write(0, DAY_MS)
+    topic.pause(WAIT_MS)
+    topic.silence.restart()
+    assert topic.pause(WAIT_MS) == -1
+    assert topic.pause(LOOK_MS) == DAY_MS

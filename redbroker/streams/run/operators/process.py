@@ -174,6 +174,8 @@ class Process(Operator):
             if timers.next_due_ms <= due_ms:
                 while await self._call_timers(timers, due_ms, results):
                     pass
+            if self._time.complete_ms < now_ms:
+                await self._call_own_timers(field, now_ms, results)
             stored = self._prepare_context(ctx, field, key, time_ms, now_ms, headers)
             if value is not None:
                 function(key, value, ctx)
@@ -185,6 +187,15 @@ class Process(Operator):
                 while await self._call_timers(timers, due_ms, results, done_ms=due_ms):
                     pass
         await self.forward(Records.from_rows(results))
+
+    async def _call_own_timers(self, field: bytes, now_ms: int, results: list[Row]) -> None:
+        """Call the timers of one key that are due before its record, while those of other keys wait for a partition.
+
+        Otherwise the record could replace a timer that would have come first in a replay.
+        """
+        reached_ms = self._time.cap_reached_time(now_ms)
+        while due_timers := await self._timers.pop_if_due(field, reached_ms):
+            await self._call_popped(self._timers, due_timers, results, done_ms=self._time.now_ms)
 
     def _offer_tombstone(self, key: Any, ctx: KeyContext, results: list[Row]) -> bool:
         """Call the function with None. If it cannot take that, remove what the call has forwarded, and return False."""
@@ -232,6 +243,13 @@ class Process(Operator):
         time, so that it does not go back for later operations.
         """
         due_timers = await timers.pop_due(now_ms, DUE_MAX)
+        await self._call_popped(timers, due_timers, results, done_ms)
+        return bool(due_timers)
+
+    async def _call_popped(
+        self, timers: Timers, due_timers: list[tuple[int, bytes]], results: list[Row], done_ms: int
+    ) -> None:
+        """Call `on_timer` for timers that were removed from `timers`, and for those that the calls set between them."""
         is_by_clock = timers is self._clock_timers
         if is_by_clock:
             done_ms = self._time.now_ms
@@ -271,7 +289,6 @@ class Process(Operator):
         for due_ms, field in due_timers[DUE_MAX:]:
             timers.put(field, due_ms)
         self._batch.expect_results(self._name, min(len(due_timers), DUE_MAX))
-        return bool(due_timers)
 
     def _count_switch(self, field: bytes, clock_due_ms: int, stream_due_ms: int | None) -> None:
         """Note that a timer by the clock has set one by the stream time, or has cancelled it with None.

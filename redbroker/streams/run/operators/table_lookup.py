@@ -96,7 +96,7 @@ class TableLookup(Operator):
         records = self._counts.skip_incomplete(self._name, records, needs_key=self._needs_key, needs_value=True)
         rows = await self.rows.look_up(records)
         self._count_unmatched(records, rows)
-        checked = self._add_row_times(records) if self._tables else records
+        checked = self._add_row_times(records)
         await self._count_late(checked)
         if self.missed is not None:
             self.missed.note_records(records)
@@ -135,7 +135,10 @@ class TableLookup(Operator):
 
     def _add_row_times(self, records: Records) -> Records:
         """Return the records with the stream times that they would have if all rows with event times had moved it."""
-        dated_ms = max(-1 if table.is_loaded_later else table.dated_ms for table in self._tables)
+        dated_ms = max((table.dated_ms for table in self._tables if not table.is_loaded_later), default=-1)
+        time = self._task.time
+        if time.now_ms < time.reached_ms and not self.is_delayed:  # the time waits for a partition, but rows do not
+            dated_ms = max(dated_ms, time.reached_ms)
         if dated_ms <= min(records.now_ms, default=dated_ms):
             return records
         return records._replace(now_ms=[max(now_ms, dated_ms) for now_ms in records.now_ms])

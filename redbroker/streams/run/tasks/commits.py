@@ -50,7 +50,7 @@ class UndeliveredCommit(NamedTuple):
     """A commit whose outputs may not be in their topics yet. `entry_count` counts all outbox entries up to it."""
 
     entry_count: int
-    time_ms: int
+    reached_ms: int
     sent_ms: Mapping[str, int]
     number: int
 
@@ -132,6 +132,7 @@ class Commits:
         next_due_ms: float,
         result_due_ms: Mapping[str, float],
         sent_ms: Mapping[str, int],
+        wait_fields: Mapping[str, str],
     ) -> int:
         """Begin a commit of everything that was accepted, as soon as the one before has ended.
 
@@ -144,6 +145,7 @@ class Commits:
         next_due_ms     the stream time at which the operators have work again
         result_due_ms   by internal topic: the stream time at which the next result for it is due
         sent_ms         by internal topic: the time before which it has all records, once this commit is delivered
+        wait_fields     see `state/stored_waits.py`
         """
         await self.wait_until_stored()
         await self._delivery.catch_up()
@@ -159,6 +161,8 @@ class Commits:
         self.time_ms = time.now_ms
         # Other tasks need the due time only if this one sends delayed results to an internal topic.
         fields = _build_progress_fields(positions, orders, time, next_due_ms if any(sink_delays.values()) else None)
+        for name, value in wait_fields.items():
+            fields += name, value
         for topic, due_ms in result_due_ms.items():
             stored_due_ms = -1 if due_ms == math.inf else int(max(0, due_ms))
             fields += f"held {topic}", f"{self.number + 1} {stored_due_ms} {sink_delays[topic]}"
@@ -168,16 +172,17 @@ class Commits:
         self._entry_count += len(outputs.entries)
         # If work is left, later commits have more results of the same records. Readers must wait for these, too.
         if next_due_ms > -math.inf:
-            self._undelivered.append(UndeliveredCommit(self._entry_count, time.now_ms, sent_ms, self.number + 1))
+            self._undelivered.append(UndeliveredCommit(self._entry_count, time.reached_ms, sent_ms, self.number + 1))
         # Find the newest commit whose outputs are all in their topics.
         last_delivered = None
         while self._undelivered and self._undelivered[0].entry_count <= delivered:
             last_delivered = self._undelivered.popleft()
-        if last_delivered is not None and last_delivered.time_ms >= 0 and sink_delays:
+        if last_delivered is not None and last_delivered.reached_ms >= 0 and sink_delays:
             # The tasks that read the internal topics find here how far this one is.
             fields += "delivered", last_delivered.number
             for topic, time_ms in last_delivered.sent_ms.items():
                 fields += f"sent {topic}", time_ms
+                fields += f"reached {topic}", last_delivered.reached_ms - sink_delays[topic]
         changes.add("HSET", self._keys.task, fields, step=2)
         self._running = asyncio.create_task(self._commit(changes, outputs.entries, trimmed_count, positions))
         return changes.nbytes
@@ -247,11 +252,9 @@ def _build_progress_fields(
 
     `next_due_ms` is None if no other task needs it.
     """
-    fields: list[Any] = ["time", time.now_ms, "seen", time.seen_ms]
+    fields: list[Any] = ["time", time.now_ms, "reached", time.reached_ms, "seen", time.seen_ms]
     if cause := time.describe_cause(time.seen_ms):
         fields += "cause", f"{time.seen_ms} {cause}"
-    if time.silence.lag_ms:
-        fields += "lag", time.silence.lag_ms
     if next_due_ms is not None:
         fields += "due", int(next_due_ms) if math.isfinite(next_due_ms) else -1  # -1: no due time
     for topic, (offset, epoch) in positions.items():

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -25,6 +26,9 @@ class Committer:
         self.commits = commits
         self.ahead = ahead
         self.has_changes = False
+        self.must_report_wait = False
+        self.stored_wait_fields: Mapping[str, str] = {}
+        self._reached_ms = -1  # of the newest commit
         self._context = context
         self._pipeline = pipeline
         self._buffer = buffer
@@ -33,9 +37,10 @@ class Committer:
     def must_report_time(self) -> bool:
         """Whether a time has moved since the last commit that tasks downstream wait for, or those upstream follow."""
         time = self._context.time
-        if time.wanted_ms > self.commits.wanted_ms:
+        if self.must_report_wait or time.wanted_ms > self.commits.wanted_ms:
             return True
-        return time.now_ms > self.commits.time_ms and bool(self.ahead.topics)
+        has_moved = time.now_ms > self.commits.time_ms or time.reached_ms > self._reached_ms
+        return has_moved and bool(self.ahead.topics)
 
     async def begin_commit(self) -> None:
         """Begin a commit of everything that was accepted. It waits for the commit before, but not for this one."""
@@ -46,6 +51,9 @@ class Committer:
             topic: held_results.compute_sent_ms(topic, context.time.now_ms, delay_ms)
             for topic, delay_ms in sink_delays.items()
         }
+        self._reached_ms = context.time.reached_ms
+        self.must_report_wait = False
+        self.stored_wait_fields = context.wait.encode_fields()
         commit_bytes = await self.commits.store(
             positions=self._buffer.get_positions(),
             orders=self._buffer.encode_orders(),
@@ -55,10 +63,11 @@ class Committer:
             next_due_ms=self._pipeline.next_due_ms,
             result_due_ms=held_results.compute_due_ms(),
             sent_ms=sent_ms,
+            wait_fields=self.stored_wait_fields,
         )
         # Count these outputs toward the limit on how far this task may run ahead of the other senders.
         longest_delay_ms = max(sink_delays.values(), default=0)
-        all_sent_until_ms = context.time.now_ms - longest_delay_ms
+        all_sent_until_ms = context.time.reached_ms - longest_delay_ms
         self.ahead.add(all_sent_until_ms, context.outputs.record_count, context.outputs.value_bytes)
         context.batch.committed_bytes += commit_bytes
         self.has_changes = False

@@ -68,9 +68,13 @@ def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, o
             untimed = {position for position, index in enumerate(indexes) if index in untimed}
         rules = {task_input: _get_time_rule(task_input) for task_input, _ in runs}
         segments = [(rule, len(list(group))) for rule, group in groupby(order, rules.__getitem__)]
+    moving_times_ms = times_ms
     if untimed:
+        if time.topic_ms:  # the time that a tombstone gets can be that of another topic
+            moving_times_ms = times_ms.copy()
         _assign_stream_times(times_ms, untimed, time.seen_ms, order)
         guard.warn_of_untimed(raw_records[min(untimed)], runs)
+    is_in_order = time.seen_ms <= time.complete_ms  # otherwise these records may still have to catch up
     now_ms: list[int] = []
     for (is_internal, table), count in segments:
         start = len(now_ms)  # the earlier segments have their stream times already
@@ -81,8 +85,10 @@ def decode_batch(runs: Sequence[Run], time: StreamTime, guard: TimestampGuard, o
         elif is_internal:
             now_ms += time.observe_internal_records(times_ms[span], headers[span])
         else:
-            effective_ms = guard.compute_effective_times(runs, raw_records[span], times_ms[span], time.seen_ms)
+            effective_ms = guard.compute_effective_times(runs, raw_records[span], moving_times_ms[span], time.seen_ms)
             now_ms += time.observe_records(effective_ms, raw_records[span])
+    if is_in_order:
+        time.complete_observed()
     return Records(keys, values, times_ms, remove_internal_headers(headers), now_ms)
 
 

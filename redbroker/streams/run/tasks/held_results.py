@@ -9,11 +9,13 @@ from typing import TYPE_CHECKING
 from redbroker.streams.plan.timing import has_timers
 from redbroker.streams.run.operators.sink import Sink
 from redbroker.streams.run.operators.time_windows import FinalTimeWindows
-from redbroker.streams.state.silence import PATIENCE_MAX_MS
 
 if TYPE_CHECKING:
     from redbroker.streams.plan.nodes import Node
     from redbroker.streams.run.operator import Operator
+
+BEHIND_MAX_MS = 3_600_000
+"""A window that has closed in one partition counts as open for so long, because another one can still open it."""
 
 
 class HeldResults:
@@ -27,7 +29,7 @@ class HeldResults:
         `has_own_time` says that each partition has its own stream time, so that another one can be behind this one.
         """
         self._delays = delays
-        self._lag_ms = PATIENCE_MAX_MS if has_own_time else 0
+        self._lag_ms = BEHIND_MAX_MS if has_own_time else 0
         self._holders: list[Operator] = []
         self._holders_by_topic: dict[str, set[Operator]] = {}
         self._windows_by_topic: dict[str, list[FinalTimeWindows]] = {}  # if these alone feed the windows behind it

@@ -19,7 +19,7 @@ import logging
 import math
 from bisect import bisect_right
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from heapq import merge
 from itertools import chain, groupby, islice, repeat
@@ -137,6 +137,17 @@ class Input:
         Only a `SortedInput` has such records, so here it is infinite.
         """
         return math.inf
+
+    @property
+    def earliest_ms(self) -> float:
+        """The time at which the unprocessed records begin; infinite if there are none, and -1 if it is unknown."""
+        if self._in_progress:
+            return -1
+        return self.get_event_ms(self._records[0]) if self._records else math.inf
+
+    def get_event_ms(self, record: ConsumerRecord) -> int:
+        """Return the time that the partition has passed with a record; -1 if the record moves no time."""
+        return next(self.turn_times([record]))
 
     def get_time_ms(self, record: ConsumerRecord) -> int:
         """Return the time of a record: its timestamp, or what the source's `timestamp=` function finds in its value.
@@ -267,6 +278,7 @@ class Inputs:
                     ago. `Upstream` sets it again and again. While it cannot, such as in a failover, they wait
     checkpoint      a moment, and the time of the latest record that was here then. This record stops waiting when the
                     tasks upstream have sent the results of what was there at that moment
+    ordered_topics  those whose records wait for other partitions. `limit_records` returns up to when they need not
     """
 
     def __init__(
@@ -289,6 +301,8 @@ class Inputs:
         depends_on_time = any(task_input.source.depends_on_time for task_input in inputs)
         self.confirms_ends = depends_on_time and len(inputs) > 1 and not self._has_awaited_topic
         self._confirmed_counts = Counter[Input]()  # how many waiting records were read before `known_ends`
+        self.ordered_topics: Collection[str] = ()
+        self.limit_records: Callable[[int], float] = lambda next_ms: math.inf
         self.live_until_ms = -1
         self.checkpoint: tuple[float, int] = (-math.inf, -1)
         # The same for rows that move no time, and how far each topic was read then.
@@ -398,6 +412,8 @@ class Inputs:
         time_ms, rank, earliest = candidates[0]
         until_ms = self._compute_until_ms(time_ms) if self._has_awaited_topic else math.inf
         until_ms = max(until_ms, self._get_row_limit_ms(earliest) - 1)
+        if earliest.source.topic in self.ordered_topics:
+            until_ms = min(until_ms, self.limit_records(time_ms))
         if time_ms > until_ms or self._get_covered_end(earliest) < math.inf:  # only `_iter_turns` takes such events
             return None
         if len(candidates) > 1:
@@ -467,6 +483,8 @@ class Inputs:
         The rows of `tables` come just before the first record that must see them.
         """
         until_ms = self._compute_until_ms(int(self.first_ms)) if self._has_awaited_topic else math.inf
+        if self.ordered_topics:
+            until_ms = min(until_ms, self.limit_records(int(self.first_ms)))
         inputs = sorted(set(self._get_non_empty()).difference(tables), key=attrgetter("rank"))
         timelines = [zip(self._iter_known_times(other), repeat(index)) for index, other in enumerate(inputs)]
         sent_times = [task_input.iter_sent_ms() for task_input in inputs]
@@ -510,7 +528,7 @@ class Inputs:
         if rows := self._take_first_load(tables, max_count):
             return [rows]
         order = list(islice(self._iter_turns(tables), max_count))
-        if not order and self._references:  # rows have limits of their own
+        if not order and (self._references or self.ordered_topics):  # rows have limits of their own
             run = self.take_run(max_count)
             return [] if run is None else [run]
         runs = Interleaved()
@@ -540,6 +558,8 @@ class Inputs:
             return 0  # the next limit counts only when this topic is read to its end
         is_live = self.is_live and len(task_input) > 0 and task_input.get_first_ms() >= self._clock() - LIVE_MS
         limit_ms = max(self._time.limit_ms, self._get_row_limit_ms(task_input))
+        if task_input.source.topic in self.ordered_topics and task_input.source.internal and len(task_input):
+            limit_ms = min(limit_ms, self.limit_records(task_input.get_first_ms()) + 1)
         return len(task_input) if is_live else task_input.count_ready(limit_ms)
 
     def _compute_until_ms(self, next_record_ms: int) -> float:
@@ -551,13 +571,16 @@ class Inputs:
         warning.
         """
         time = self._time
-        if next_record_ms >= time.limit_ms:
+        is_held = bool(self.ordered_topics) and next_record_ms > self.limit_records(next_record_ms)
+        if is_held or next_record_ms >= time.limit_ms:
             if self.is_live and next_record_ms >= self._clock() - LIVE_MS:
                 return math.inf
             for task_input in self.by_topic.values():
                 if task_input.is_full and not task_input.moves_time:
                     released_ms = task_input.get_middle_ms() + 1
                     time.row_limits[task_input.source.topic] = RowLimit(released_ms, released_ms)
+                elif task_input.is_full and time.complete_ms < math.inf and not self._depends_on_order:
+                    time.limit_ms = task_input.get_middle_ms() + 1  # harmless, because `complete_ms` holds the time
                 elif task_input.is_full:
                     log.warning(
                         "%s has %d records that wait for a slower task. They are processed now, so the results of later"
@@ -565,6 +588,6 @@ class Inputs:
                         task_input.source.topic,
                         len(task_input),
                     )
-                    time.limit_ms = task_input.get_middle_ms() + 1
-                    time.released_ms = time.limit_ms
+                    time.released_ms = task_input.get_middle_ms() + 1
+                    time.limit_ms = max(time.limit_ms, time.released_ms)
         return time.limit_ms - 1

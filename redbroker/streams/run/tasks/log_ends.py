@@ -12,8 +12,10 @@ if TYPE_CHECKING:
     from redbroker.engine.metadata.topic import Topic
 
 
-async def load_end_offsets(engine: Engine, logs: Iterable[tuple[str, int]]) -> dict[tuple[str, int], int]:
-    """Return the last stable offset of each (topic, partition); 0 if the topic does not have this partition.
+async def load_end_offsets(
+    engine: Engine, logs: Iterable[tuple[str, int]], *, with_open_transactions: bool = False
+) -> dict[tuple[str, int], int]:
+    """Return the end offset of each (topic, partition); 0 if the topic does not have this partition.
 
     Raises KafkaError if one cannot be read.
     """
@@ -27,7 +29,7 @@ async def load_end_offsets(engine: Engine, logs: Iterable[tuple[str, int]]) -> d
     for (topic, partition), bounds in zip(existing_logs, all_bounds, strict=True):
         if isinstance(bounds, KafkaError):
             raise bounds
-        ends[topic.name, partition] = bounds.last_stable_offset
+        ends[topic.name, partition] = bounds.log_end_offset if with_open_transactions else bounds.last_stable_offset
     return ends
 
 

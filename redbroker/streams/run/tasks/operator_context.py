@@ -23,6 +23,7 @@ if TYPE_CHECKING:
     from redbroker.streams.run.outputs.outputs import Outputs
     from redbroker.streams.run.references import References
     from redbroker.streams.run.tasks.inputs import Inputs
+    from redbroker.streams.run.tasks.partition_wait import PartitionWait
     from redbroker.streams.state.stream_time import StreamTime
 
 
@@ -33,6 +34,7 @@ class OperatorContext:
     clock_ms    the time of the clock. It stays the same while the task processes a batch, or what is due
     has_marks   records have headers that only RedBroker may see: `MARKS`
     inputs      set after the operators are created, because each input has the operator of its topic
+    wait        set after the inputs
     """
 
     engine: Engine
@@ -53,6 +55,7 @@ class OperatorContext:
     has_marks: bool = field(init=False)
     dead_letters: DeadLetters = field(init=False)
     inputs: Inputs = field(init=False)
+    wait: PartitionWait = field(init=False)
 
     def __post_init__(self) -> None:
         self.has_marks = self.failures.continues or any(source.later_references for source in self.subtopology.sources)

@@ -260,10 +260,11 @@ class Processor:
     # --- what is due ---------------------------------------------------------------------------------------------
 
     def apply_upstream_limits(self) -> None:
-        """Update the stream time's limits: by the tasks upstream, and by the records that wait behind later ones."""
+        """Update the stream time's limits: by tasks upstream, by records behind later ones, and by partitions."""
         time = self._context.time
         time.apply_pending_limit(self._buffer.read_to)
         time.held_ms = min(self._context.inputs.held_ms, time.held_upstream.time_ms)
+        self._context.wait.update_complete_ms()
 
     def advance_time(self, taken_ms: int | None = None) -> int:
         """Move the stream time as far as the tasks upstream and the waiting records allow, and return it.
@@ -272,7 +273,7 @@ class Processor:
         """
         self.apply_upstream_limits()
         time = self._context.time
-        is_quiet = time.silence.follow_ms > time.seen_ms
+        is_quiet = time.follow_ms > time.seen_ms
         follows_others = is_quiet or self._has_awaited_topic or time.fastest_upstream_ms > time.seen_ms
         next_record_ms = self._context.inputs.next_ms if follows_others else math.inf
         if taken_ms is not None and taken_ms >= 0:  # before the first record, the stream time is -1
@@ -280,6 +281,7 @@ class Processor:
         seen_before_ms = time.seen_ms
         if is_quiet:
             time.follow_others(self._pipeline.held_results.next_result_ms, next_record_ms)
+            self._context.wait.update_complete_ms()
         now_ms = time.advance(next_record_ms)
         if time.seen_ms > seen_before_ms:
             time.note_followed(time.seen_ms - seen_before_ms, self._clock())
@@ -318,9 +320,9 @@ class Processor:
         for _ in range(QUIET_STEPS_MAX):
             if await self._pipeline.advance(self._advance_to_due_time(taken_ms)):
                 return True
-            if time.silence.follow_ms <= time.seen_ms or self._context.batch.result_count >= STEP_RESULTS_MAX:
+            if time.follow_ms <= time.seen_ms or self._context.batch.result_count >= STEP_RESULTS_MAX:
                 break
-            if not time.seen_ms < self._pipeline.held_results.next_result_ms <= time.silence.follow_ms:
+            if not time.seen_ms < self._pipeline.held_results.next_result_ms <= time.follow_ms:
                 break
         return False
 

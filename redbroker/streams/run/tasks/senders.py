@@ -16,6 +16,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import ge
+from types import MappingProxyType
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.streams.state.stream_time import Held
@@ -44,6 +45,8 @@ class SenderProgress:
     delay_ms      how far their records can be behind the times in the application's topics
     caught_up_s   all of them have sent the results of what their topics had at this time
     causes        for messages: by time, what has moved the stream time of a sender there
+    sent_ms       by partition: the time before which each of them will send no more records
+    waiting       the partitions of those whose own time waits for a partition
     """
 
     behind: dict[int, int] = field(default_factory=dict)
@@ -53,6 +56,8 @@ class SenderProgress:
     delay_ms: int = 0
     caught_up_s: float = math.inf
     causes: dict[int, str] = field(default_factory=dict)
+    sent_ms: list[int] = field(default_factory=list)
+    waiting: set[int] = field(default_factory=set)
 
     def get_slowest_ms(self) -> float:
         """Return the smallest stream time of the senders that have more to process; infinite if there is none."""
@@ -90,6 +95,9 @@ class TaskSnapshot(NamedTuple):
     latest_ms     the largest time that it has seen, or at which a record waits for the results of others
     due_ms        the stream time at which it has any delayed work
     outbox_size   how many batches of outputs may not be delivered yet
+    reached_ms    its `StreamTime.reached_ms`
+    progress_ms   like `sent_ms`, but without the records that it may still get from a partition for which it waits
+    is_waiting    whether it waits for such a partition
     """
 
     sent_ms: Mapping[str, int]
@@ -102,6 +110,9 @@ class TaskSnapshot(NamedTuple):
     latest_ms: int
     due_ms: int
     outbox_size: int
+    reached_ms: int = -1
+    progress_ms: Mapping[str, int] = MappingProxyType({})
+    is_waiting: bool = False
 
 
 class CatchUpTracker:
@@ -213,13 +224,21 @@ class Survey:
         result = SenderProgress()
         for partition, snapshot in enumerate(self.snapshots[sender]):
             sent_ms = snapshot.sent_ms[topic]
+            now_ms = snapshot.now_ms
+            result.sent_ms.append(sent_ms)
+            if now_ms < snapshot.reached_ms:
+                result.waiting.add(partition)
+                # Its records need not wait with it, unless they must stay in order with the results that it holds.
+                if not (topic in snapshot.delayed and self._timing.is_ordered_topic(topic)):
+                    now_ms = snapshot.reached_ms
+                    sent_ms = max(sent_ms, snapshot.progress_ms[topic])
             # A sender that gets no records learns the time of others a bit later. If it has results that are due by
             # that time, it still has work. So its time and its next due time are two more positions, with a target or
             # -1.
             due_ms = self._get_due_ms(snapshot, topic)
-            has_due_work = snapshot.now_ms < snapshot.due_ms <= upstream_ms
-            must_follow = due_ms <= overdue_ms and self._is_at_end(sender, partition)
-            reached = [*snapshot.offsets, snapshot.now_ms, due_ms]
+            has_due_work = now_ms < snapshot.due_ms <= upstream_ms
+            must_follow = due_ms <= overdue_ms and self.is_at_end(sender, partition)
+            reached = [*snapshot.offsets, now_ms, due_ms]
             targets: list[float] = [*self._list_ends(sender, partition)]
             targets.append(upstream_ms if has_due_work else -1)
             targets.append(overdue_ms + 1 if must_follow else -1)
@@ -246,7 +265,7 @@ class Survey:
                 held = self.compute_progress(source.topic).held
                 if not self._deadlines[source.topic].leaders:
                     held = Held(earliest_ms=held.earliest_ms)
-                all_held.append(held._replace(time_ms=held.time_ms + _get_allowed_delay_ms(source)))
+                all_held.append(held._replace(time_ms=held.time_ms + get_allowed_delay_ms(source)))
         return Held.find_first(all_held)
 
     def compute_follow_ms(self, sender: Subtopology, partition: int) -> int:
@@ -254,7 +273,7 @@ class Survey:
 
         That is as far as the results need that have reached their deadline, among those that the task holds now.
         """
-        if not self._timing.get_peers(sender) or not self._is_at_end(sender, partition):
+        if sender not in self.snapshots or not self._timing.get_peers(sender) or not self.is_at_end(sender, partition):
             return -1
         snapshot = self.snapshots[sender][partition]
         follow_ms = -1
@@ -310,7 +329,7 @@ class Survey:
         ]
         passes_on_delayed = self._timing.has_delayed_input(sender)
         for partition, snapshot in enumerate(self.snapshots[sender]):
-            is_passing_on = passes_on_delayed and (snapshot.outbox_size or not self._is_at_end(sender, partition))
+            is_passing_on = passes_on_delayed and (snapshot.outbox_size or not self.is_at_end(sender, partition))
             if is_passing_on or (snapshot.outbox_size and topic in snapshot.delayed):
                 # A result that this task or an earlier one has released is still on its way.
                 all_held.append(Held(time_ms=snapshot.sent_ms[topic], earliest_ms=snapshot.sent_ms[topic]))
@@ -341,19 +360,19 @@ class Survey:
         delay_ms = 0
         for source in sender.sources:
             if source.is_awaited:
-                delay_ms = max(delay_ms, self.compute_progress(source.topic).delay_ms - _get_allowed_delay_ms(source))
+                delay_ms = max(delay_ms, self.compute_progress(source.topic).delay_ms - get_allowed_delay_ms(source))
         return delay_ms
 
     def _list_ends(self, subtopology: Subtopology, partition: int) -> list[int]:
         return [self.ends[source.topic, partition] for source in subtopology.sources]
 
-    def _is_at_end(self, subtopology: Subtopology, partition: int) -> bool:
+    def is_at_end(self, subtopology: Subtopology, partition: int) -> bool:
         """Return whether a task has processed all records of its topics."""
         offsets = self.snapshots[subtopology][partition].offsets
         return _has_reached(offsets, self._list_ends(subtopology, partition))
 
 
-def _get_allowed_delay_ms(source: Source) -> int:
+def get_allowed_delay_ms(source: Source) -> int:
     """Return how far the operators behind an internal topic stay behind the stream time of their task."""
     return 0 if source.node.delay is None else source.node.delay.max_ms
 

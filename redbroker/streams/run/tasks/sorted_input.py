@@ -36,6 +36,7 @@ Entry = tuple[int, int, "ConsumerRecord"]
 
 A late record comes at once: it has the time that the task has reached.
 """
+Heap = list[tuple[int, tuple[int, int]]]
 
 
 class SortedInput(Input):
@@ -48,6 +49,7 @@ class SortedInput(Input):
         "_first_waiting",
         "_last_done",
         "_needs_order",
+        "_overtaken",
         "_postponed",
         "_reached_ms",
         "_read_end",
@@ -66,7 +68,8 @@ class SortedInput(Input):
         self._value_bytes = 0  # of the values in `_entries`
         self._taken: deque[Entry] = deque()  # taken, but not processed yet
         # A heap of the records that wait behind a later one: their own time, and what they are sorted by.
-        self._postponed: list[tuple[int, tuple[int, int]]] = []
+        self._postponed: Heap = []
+        self._overtaken: Heap = []  # the same for each chunk with records that have arrived after later ones were taken
         # The time and offset of the last processed record, and how far the log had been read; -1 if there is none.
         done_ms, done_offset, catch_up_end = map(int, order.split()[:3]) if order else (-1, -1, -1)
         self._last_done = done_ms, done_offset
@@ -94,14 +97,24 @@ class SortedInput(Input):
     def held_ms(self) -> float:
         """The earliest stream time of the records that are sorted behind a later one; infinite if there is none.
 
-        A record is sorted like that if it must not pass an earlier record of its sender. Processed records are removed
-        from the heap of these records here.
+        A record is sorted like that if it must not pass an earlier record of its sender.
         """
-        while self._postponed:
-            own_ms, sort_key = self._postponed[0]
+        return self._find_first_unprocessed_ms(self._postponed)
+
+    @property
+    def earliest_ms(self) -> float:
+        """The earliest time of the unprocessed records; infinite if there are none."""
+        entries = self._taken or self._entries
+        first_ms = entries[0][0] if entries else math.inf
+        return min(first_ms, self._find_first_unprocessed_ms(self._overtaken))
+
+    def _find_first_unprocessed_ms(self, heap: Heap) -> float:
+        """Remove processed records from the top of a heap, and return its first time; infinite if none is left."""
+        while heap:
+            own_ms, sort_key = heap[0]
             if sort_key > self._last_done:
                 return own_ms
-            heappop(self._postponed)
+            heappop(heap)
         return math.inf
 
     def get_time_ms(self, record: ConsumerRecord) -> int:
@@ -125,8 +138,13 @@ class SortedInput(Input):
                 if record.offset >= self._catch_up_end or (get_time_ms(record), record.offset) > self._last_done
             ]
         self._value_bytes += count_bytes(record.value for record in records)
-        # A late record is sorted in at the time that the task has reached, so that it comes next.
-        entries = [(max(get_time_ms(record), reached_ms), record.offset, record) for record in records]
+        entries = [(get_time_ms(record), record.offset, record) for record in records]
+        earliest_ms = min(map(itemgetter(0), entries), default=reached_ms)
+        if earliest_ms < reached_ms:  # such records are sorted in at the time that was reached, so they come next
+            last_offset = max(offset for time_ms, offset, _ in entries if time_ms < reached_ms)
+            self._find_first_unprocessed_ms(self._overtaken)  # keeps the heap small
+            heappush(self._overtaken, (earliest_ms, (reached_ms, last_offset)))
+            entries = [(max(time_ms, reached_ms), offset, record) for time_ms, offset, record in entries]
         for sort_ms, offset, record in entries:
             # If the last two headers are both stream times, the first is the record's own, and the second is a later
             # one by which it is sorted, so that it does not pass an earlier record of its sender.

@@ -22,6 +22,7 @@ from redbroker.engine.streams.stored_task import StateReads, make_lost_commits_e
 from redbroker.streams.advice.compacted_rows import load_compaction_checks
 from redbroker.streams.advice.key_layouts import KeyLayoutCheck
 from redbroker.streams.advice.partitioners import PartitionerCheck
+from redbroker.streams.plan.waits import Waits
 from redbroker.streams.run.batch_size import Turns
 from redbroker.streams.run.counts import Counts
 from redbroker.streams.run.failures import Failures
@@ -36,11 +37,14 @@ from redbroker.streams.run.tasks.inputs import LIVE_MS, Input, Inputs, Run
 from redbroker.streams.run.tasks.left_out import LeftOut
 from redbroker.streams.run.tasks.left_rows import LEFT_OUT_STORE, LeftOutRows
 from redbroker.streams.run.tasks.operator_context import OperatorContext
+from redbroker.streams.run.tasks.partition_wait import PartitionWait
 from redbroker.streams.run.tasks.pipeline import Pipeline
 from redbroker.streams.run.tasks.processor import Processor, Spans
 from redbroker.streams.run.tasks.sorted_input import SortedInput
 from redbroker.streams.run.tasks.timed_input import TimedInput
 from redbroker.streams.run.tasks.waiter import Waiter
+from redbroker.streams.state.silence import Partition
+from redbroker.streams.state.stored_waits import WAIT_FIELD, encode_wait
 from redbroker.streams.state.stores.cache import CacheLimit
 from redbroker.streams.state.stores.task_state import TaskState
 from redbroker.streams.state.stream_time import StreamTime
@@ -77,7 +81,9 @@ class Task:
         turns: Turns | None = None,
         spans: Spans | None = None,
         overtakable: Collection[Node] = (),
+        waits: Waits | None = None,
     ) -> None:
+        self.waits = waits or Waits()
         self._engine = engine
         self._application_id = application_id
         self.subtopology = subtopology
@@ -97,7 +103,7 @@ class Task:
         self._cached_store_count = 0  # its stores that have a share of the cache
         self._is_open = False
         self._has_lost_commits = False
-        self.arrival_count = 0  # how often records of the `timing_topics` have arrived
+        self._awaited: dict[int, Partition | None] = {}  # by the length of the wait
 
     def __repr__(self) -> str:
         name = f"{self.subtopology.name}:{self.partition} of {self._application_id}"
@@ -113,12 +119,6 @@ class Task:
             f"<Task {name}: {state}, commit {self.commits.number}, {len(self.inputs)} waiting records,"
             f" {self.commits.undelivered} undelivered batches>"
         )
-
-    @property
-    def timing_topics(self) -> list[str]:
-        """The topics whose records end the silence of the partition."""
-        inputs = self.inputs.by_topic
-        return [topic for topic in inputs if inputs[topic].moves_time and not inputs[topic].source.internal]
 
     @property
     def awaited_topics(self) -> list[str]:
@@ -146,6 +146,31 @@ class Task:
         return self.context.time
 
     @property
+    def wait(self) -> PartitionWait:
+        """What keeps the stream time behind the partitions that can still send events."""
+        return self.context.wait
+
+    @property
+    def latest_ms(self) -> int:
+        """The latest time that the task knows, from its own records or from other tasks."""
+        return max(self.time.seen_ms, self.time.fastest_upstream_ms, self.inputs.latest_ms)
+
+    @property
+    def idle_deadline_ms(self) -> float:
+        """The time of the clock at which `idle=` would move the stream time; infinite if it would not."""
+        return self._waiter.compute_idle_deadline()
+
+    @property
+    def has_waiting_result(self) -> bool:
+        """Whether a result would be due, if the task did not wait for a partition."""
+        return self.time.now_ms < self.next_result_ms <= self.time.reached_ms
+
+    @property
+    def has_waiting_records(self) -> bool:
+        """Whether the task has records, and takes none while it waits for a partition."""
+        return self._waiter.has_waited and self.wait.awaited is not None
+
+    @property
     def ahead(self) -> SentAhead:
         """How far the task is ahead of the others that send to the same internal topics."""
         return self._committer.ahead
@@ -168,7 +193,9 @@ class Task:
         its timers or windows would be due once the tasks upstream advance.
         """
         waiter = self._waiter
-        return waiter.is_blocked or self.ahead.is_large or (bool(self.awaited_topics) and waiter.is_held_back)
+        if waiter.is_blocked or self.ahead.is_large:
+            return True
+        return bool(self.awaited_topics) and (waiter.is_held_back or self.has_waiting_result)
 
     @property
     def backoff_s(self) -> float:
@@ -207,6 +234,7 @@ class Task:
 
         inputs = [self._create_input(source, fields, at_end) for source in self.subtopology.sources]
         context.inputs = Inputs(inputs, at_end, context.time, self._clock.now_ms, read_to)
+        context.wait = PartitionWait(self.waits, context.inputs, context.time, fields, self._clock.now_ms, read_to)
         topics = context.inputs.by_topic
         leader_epochs = {topic: int(fields.get(f"epoch {topic}", -1)) for topic in topics}
         task_count = max(self._list_partition_counts(topics))
@@ -225,6 +253,7 @@ class Task:
 
         ahead = SentAhead(pipeline.sink_delays.keys(), task_count)
         self._committer = Committer(self.commits, context, pipeline, self._buffer, ahead)
+        self._committer.stored_wait_fields = {WAIT_FIELD: fields.get(WAIT_FIELD, b"").decode()}
         self._waiter = Waiter(context, pipeline, self._buffer, self._committer, self._clock)
         self._processor = Processor(
             context,
@@ -325,12 +354,9 @@ class Task:
         records = self._failures.remove_duplicates(records)
         if records:
             self._buffer.add(topic, records)
+            self.wait.note_arrival(self.inputs.by_topic[topic], records)
         if self.inputs.by_topic[topic].moves_time:
             self.time.note_arrival(self._clock.now_ms())
-        if topic in self.timing_topics:
-            self.arrival_count += 1
-            first_ms = self.inputs.by_topic[topic].get_time_ms(records[0]) if records else -1
-            self.time.silence.note_record(first_ms)
         self.wake()
         return self._buffer.has_room(self.inputs.by_topic[topic])
 
@@ -355,6 +381,16 @@ class Task:
     def wake(self) -> None:
         """Let the task look whether it has work now."""
         self._waiter.wake()
+
+    def report_wait(self, wait_ms: int, awaited: Partition | None) -> None:
+        """Note which partition the task awaits for `wait_ms`, and commit if other processes cannot know its state."""
+        self._awaited[wait_ms] = awaited
+        self.wait.awaited = min(filter(None, self._awaited.values()), default=None)
+        # A blocked task has no other reason to store how far it has read.
+        fields = self.wait.encode_fields() if self._waiter.has_waited else encode_wait(self.wait.awaited)
+        if any(self._committer.stored_wait_fields.get(name, "") != value for name, value in fields.items()):
+            self._committer.must_report_wait = True
+            self.wake()
 
     def wake_for_markers(self) -> None:
         """Wake the task if a topic was read beyond the records that it has processed.
@@ -393,6 +429,9 @@ class Task:
                 if not await context.references.judge(context.inputs.by_topic, context.time.seen_ms):
                     break
                 runs = self._take_runs(max_count - processed_count)
+                if not runs and self.wait.holds_record:
+                    self.wait.note_first_records()
+                    runs = self._take_runs(max_count - processed_count)
                 if not runs:
                     break
                 if processed_count == 0:
@@ -417,7 +456,7 @@ class Task:
         The result is empty if the task must wait, also if a replay is too far ahead of the other tasks.
         """
         self._processor.apply_upstream_limits()
-        if self.ahead.is_too_large and self.time.now_ms < self._clock.now_ms() - LIVE_MS:
+        if self.ahead.is_too_large and self.time.reached_ms < self._clock.now_ms() - LIVE_MS:
             return []
         if self._pipeline.mixed is not None:
             return self.inputs.take_interleaved(max_count)

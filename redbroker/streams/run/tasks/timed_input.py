@@ -49,6 +49,10 @@ class TimedInput(Input):
             return self._last_tombstones[record.offset]
         return self._turns_ms.get(record.offset, -1)
 
+    def get_event_ms(self, record: ConsumerRecord) -> int:
+        """Return the time that the partition has passed with a record. The turn of a tombstone says nothing of it."""
+        return -1 if record.value in NO_VALUES else super().get_event_ms(record)
+
     def add(self, records: Sequence[ConsumerRecord]) -> None:
         """Add records that were read, and find the turns of the tombstones before them."""
         super().add(records)

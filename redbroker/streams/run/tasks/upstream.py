@@ -12,7 +12,8 @@ import asyncio
 import logging
 import math
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from types import MappingProxyType
 from typing import TYPE_CHECKING
 
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -21,6 +22,7 @@ from redbroker.streams.plan.deadlines import find_deadlines, find_overtakable
 from redbroker.streams.plan.timing import Timing
 from redbroker.streams.run.tasks.inputs import LIVE_MS
 from redbroker.streams.run.tasks.log_ends import get_topic, load_end_offsets
+from redbroker.streams.run.tasks.passed_senders import PassedSenders
 from redbroker.streams.run.tasks.row_limits import RowLimits
 from redbroker.streams.run.tasks.senders import (
     STUCK_S,
@@ -31,11 +33,13 @@ from redbroker.streams.run.tasks.senders import (
     TaskSnapshot,
     Trackers,
 )
-from redbroker.streams.state.stream_time import Limit, StreamTime, read_cause
+from redbroker.streams.state.stored_waits import WAIT_FIELD
+from redbroker.streams.state.stream_time import Limit, Passed, StreamTime, read_cause
 
 if TYPE_CHECKING:
     from redbroker.engine import Engine
     from redbroker.streams.plan.nodes import Subtopology
+    from redbroker.streams.plan.waits import Waits
     from redbroker.streams.run.tasks.task import Task
 
 
@@ -44,9 +48,6 @@ log = logging.getLogger(get_earlier_logger_name(__name__))
 
 class Upstream:
     """Follows how far the tasks are that send to internal topics, so that the readers of these do not pass them.
-
-    `in_flight_ms` is how long a live record may need from its producer to its topic. A task that follows the shared
-    time stays so far behind the clock, so that such records are not late.
 
     overtakable   the operations that can get held results out of order
     """
@@ -57,14 +58,14 @@ class Upstream:
         application_id: str,
         subtopologies: Sequence[Subtopology],
         clock: Callable[[], int],
-        in_flight_ms: int = LIVE_MS,
         *,
         strict_order: bool = False,
+        waits: Mapping[Subtopology, Waits] = MappingProxyType({}),
     ) -> None:
+        self._waits = waits
         self._engine = engine
         self._application_id = application_id
         self._clock = clock
-        self._in_flight_ms = in_flight_ms
         self._timing = Timing(subtopologies)
         self._deadlines = find_deadlines(self._timing, strict_order=strict_order)
         self.overtakable = find_overtakable(self._timing)
@@ -92,19 +93,25 @@ class Upstream:
                 if (task.awaited_topics or task.holds_results) and not task.time.has_pending_limit:
                     latest_ms_by_task[task] = _get_latest_ms(task)
             rows_by_task = {task: RowLimits(task) for task in latest_ms_by_task}
+            passed_by_task = {task: PassedSenders(task, self._timing, self._waits) for task in latest_ms_by_task}
             tasks_far_ahead = [task for task in tasks if task.ahead.is_large]
             began_ms = self._clock()
             survey = await self._load_survey(list(latest_ms_by_task), tasks_far_ahead)
             for task in tasks_far_ahead:
                 senders = [survey.compute_progress(topic) for topic in self._awaited_topics & task.ahead.topics]
                 times_ms = [sender.get_slowest_other_ms(task.partition) for sender in senders]
+                if task.wait.sends_waiting_records:
+                    times_ms.append(task.wait.usable_ms)
                 task.ahead.release_until(min(times_ms, default=math.inf))
             for task, latest_ms in latest_ms_by_task.items():
-                if self._update_limit(task, latest_ms, rows_by_task[task], survey, began_ms):
+                passed = passed_by_task[task].compute(survey)
+                if self._update_limit(task, latest_ms, rows_by_task[task], passed, survey, began_ms):
                     task.wake()
             self._warn_of_stuck_tasks(survey)
 
-    def _update_limit(self, task: Task, latest_ms: int, rows: RowLimits, survey: Survey, began_ms: int) -> bool:
+    def _update_limit(
+        self, task: Task, latest_ms: int, rows: RowLimits, passed: Passed, survey: Survey, began_ms: int
+    ) -> bool:
         """Give a task the limit that follows from a survey. Return whether this changes how far it can go.
 
         `latest_ms` is the latest time that the task knew when the survey began, at the time `began_ms` of the clock.
@@ -124,7 +131,7 @@ class Upstream:
         if caught_up_s >= checkpoint_s:
             slowest_ms = max(slowest_ms, checkpoint_record_ms + 1)
             task.inputs.checkpoint = (survey.began_s, latest_ms)
-        follow_ms = self._compute_follow_ms(task, survey, began_ms)
+        follow_ms = survey.compute_follow_ms(task.subtopology, task.partition)
         if follow_ms > fastest_ms:
             fastest_ms = follow_ms
             task.time.causes[follow_ms] = survey.describe_shared_time(task.subtopology)
@@ -137,19 +144,12 @@ class Upstream:
                 task.inputs.known_ends[source.topic] = end
         held = survey.compute_held(task.subtopology)
         row_limits = rows.compute(all_senders, survey.began_s)
-        if task.time.set_limit(Limit(slowest_ms, fastest_ms, ends, latest_ms, held, row_limits)):
+        if task.time.set_limit(Limit(slowest_ms, fastest_ms, ends, latest_ms, held, row_limits, passed)):
             return True
         # If a fetch finds that a topic is at its end, no record wakes the task.
-        return task.time.compute_reachable_ms(task.inputs.next_ms) > task.time.now_ms
-
-    def _compute_follow_ms(self, task: Task, survey: Survey, clock_ms: int) -> int:
-        """Return the stream time to which a task must go for the results that it holds back; -1 if it need not move."""
-        if task.subtopology not in survey.snapshots:
-            return -1
-        follow_ms = survey.compute_follow_ms(task.subtopology, task.partition)
-        if follow_ms > clock_ms + self._in_flight_ms:  # these times are not those of the clock
-            return follow_ms
-        return min(follow_ms, clock_ms - self._in_flight_ms)
+        time = task.time
+        reachable_ms = time.compute_reachable_ms(task.inputs.next_ms)
+        return reachable_ms > time.reached_ms or time.cap_due_time(reachable_ms) > time.now_ms
 
     def _warn_of_stuck_tasks(self, survey: Survey) -> None:
         """Log the slowest sender of each topic, once, if it does not go on although it waits for no other task."""
@@ -159,6 +159,8 @@ class Upstream:
             if not progress.behind or any(upstream.behind for upstream in earlier):
                 continue
             slowest_partition = min(progress.behind, key=progress.behind.__getitem__)
+            if self._waits_for_partition(survey, sender, slowest_partition):
+                continue
             if self._trackers[topic, slowest_partition].is_stuck(survey.began_s):
                 log.warning(
                     "Task %s:%d has processed nothing for %.0f s, and others wait for it. Either one of its functions"
@@ -167,6 +169,14 @@ class Upstream:
                     slowest_partition,
                     STUCK_S,
                 )
+
+    def _waits_for_partition(self, survey: Survey, sender: Subtopology, partition: int) -> bool:
+        """Return whether the wait for a partition explains why a task does not go on."""
+        if not survey.snapshots[sender][partition].is_waiting:
+            return False
+        waits = self._waits[sender]
+        holds_records = waits.feeds_order or waits.waiting_records != "none" or self._timing.has_delayed_input(sender)
+        return holds_records or survey.is_at_end(sender, partition)
 
     # --- requests ------------------------------------------------------------------------------------------------
 
@@ -199,10 +209,10 @@ class Upstream:
         storage = self._engine.storage
         input_topics = [source.topic for source in subtopology.sources]
         output_topics = self._timing.list_internal_outputs(subtopology)
-        fields = ["cause", "commit", "delivered", "time", "seen", "wanted", "due"]
+        fields = ["cause", "commit", "delivered", "time", "seen", "wanted", "due", "reached", WAIT_FIELD]
         fields += (f"in {topic}" for topic in input_topics)
         for topic in output_topics:
-            fields += f"sent {topic}", f"held {topic}"
+            fields += f"sent {topic}", f"held {topic}", f"reached {topic}"
         requests = []
         for partition in range(max(get_topic(self._engine, name).partitions for name in input_topics)):
             keys = TaskKeys(self._engine.settings.key_prefix, self._application_id, subtopology.name, partition)
@@ -219,7 +229,7 @@ class Upstream:
 def _get_latest_ms(task: Task) -> int:
     """Return the latest time to which a task wants to go: for its records, or because its partition is quiet."""
     latest_ms = max(task.inputs.latest_ms, task.time.seen_ms)
-    follow_ms = task.time.silence.follow_ms
+    follow_ms = task.time.follow_ms
     if follow_ms > latest_ms and task.next_result_ms <= follow_ms:
         return follow_ms
     return latest_ms
@@ -247,6 +257,9 @@ def _decode_snapshot(
         latest_ms=max(int(stored["seen"] or -1), int(stored["wanted"] or -1)),
         due_ms=int(stored["due"] or -1),
         outbox_size=outbox_size,
+        reached_ms=int(stored["reached"] or -1),
+        progress_ms={topic: int(stored[f"reached {topic}"] or -1) for topic in output_topics},
+        is_waiting=bool(stored[WAIT_FIELD]),
     )
 
 

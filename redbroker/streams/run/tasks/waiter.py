@@ -62,7 +62,12 @@ class Waiter:
         """Whether a timer or window of this task would be due, if slower tasks upstream did not hold its time back."""
         time = self._context.time
         latest_ms = max(time.seen_ms, time.fastest_upstream_ms)
-        return self._pipeline.next_due_ms <= latest_ms and time.now_ms < latest_ms
+        return self._pipeline.next_due_ms <= latest_ms and time.reached_ms < latest_ms
+
+    @property
+    def has_waited(self) -> bool:
+        """Whether the task was blocked, and has made no progress since."""
+        return self.is_blocked and self._blocked_since_s < math.inf
 
     @property
     def backoff_s(self) -> float:
@@ -102,7 +107,8 @@ class Waiter:
         self.is_blocked = len(inputs) > 0
         if self.is_blocked:
             self._blocked_since_s = min(self._blocked_since_s, asyncio.get_running_loop().time())
-            if self.backoff_s < BLOCKED_MAX_DELAY_S:  # after that, the runner's own polling is frequent enough
+            # For a long wait, the runner's own polling is frequent enough.
+            if self.backoff_s < BLOCKED_MAX_DELAY_S and not self._context.wait.holds_record:
                 on_blocked()
             await self._wait_for_other_tasks()
             return
@@ -124,7 +130,7 @@ class Waiter:
         ends, the stream time is moved if the inputs are confirmed to be idle. Otherwise the wait begins again.
         """
         time = self._context.time
-        idle_deadline_ms = self._compute_idle_deadline()
+        idle_deadline_ms = self.compute_idle_deadline() if self._context.wait.may_follow_clock else math.inf
         self.is_working = False
         self._wake_clock_ms = min(idle_deadline_ms, self._pipeline.next_due_clock_ms)
         waits: list[asyncio.Task[Any]] = [asyncio.create_task(self._woken.wait())]
@@ -142,10 +148,10 @@ class Waiter:
         clock_ms = self._clock.now_ms()
         if not await self._confirm_idle():
             time.note_arrival(self._clock.now_ms())
-        elif clock_ms >= self._compute_idle_deadline():  # nothing has arrived meanwhile
+        elif clock_ms >= self.compute_idle_deadline():  # nothing has arrived meanwhile
             time.follow_clock(clock_ms)
 
-    def _compute_idle_deadline(self) -> float:
+    def compute_idle_deadline(self) -> float:
         """Return the time of the clock at which the stream time should follow it; infinite without `idle=`.
 
         If tasks upstream hold the time back, the clock helps only by making the results due that they hold.
@@ -156,6 +162,8 @@ class Waiter:
             due_ms = time.held_upstream.release_ms
             if due_ms <= time.seen_ms:
                 return math.inf
+        elif time.now_ms < due_ms <= time.reached_ms:  # it waits for a partition, and a later time would not help
+            return math.inf
         return time.compute_idle_deadline(due_ms, self._pipeline.idle_ms)
 
     async def _confirm_idle(self) -> bool:
@@ -206,7 +214,7 @@ class Waiter:
         if self._committer.commits.can_trim:
             await self._committer.begin_commit()
         inputs = self._context.inputs
-        if inputs.confirms_ends and self.backoff_s >= BLOCKED_MAX_DELAY_S:
+        if inputs.confirms_ends and self.backoff_s >= BLOCKED_MAX_DELAY_S and not self._context.wait.holds_record:
             await self.confirm_ends()  # a failover can lose records, so that the last ends are never reached
         for name, task_input in self._context.inputs.by_topic.items():
             topic = engine.topics.get(name) if task_input.is_catching_up else None
@@ -217,6 +225,8 @@ class Waiter:
             if not isinstance(bounds, KafkaError):
                 task_input.note_log_end(bounds.log_end_offset)
         delay_s = min(BLOCKED_MAX_DELAY_S, max(BLOCKED_MIN_DELAY_S, self.backoff_s))
+        if self._context.wait.holds_record:
+            delay_s = BLOCKED_MAX_DELAY_S
         with contextlib.suppress(TimeoutError):
             async with timeout(delay_s):
                 await self._woken.wait()

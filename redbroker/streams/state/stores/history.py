@@ -132,10 +132,10 @@ class History:
     def _oldest_change_ms(self) -> int:
         """The oldest time for which a version can be added.
 
-        If tasks upstream are behind, their records may have older times, so the stream time limits it.
+        If tasks upstream or event topics are behind, their records may have older times, so the stream time limits it.
         """
-        has_tasks_upstream = self._time.limit_ms < math.inf
-        reached_ms = min(self.latest_ms, self._time.now_ms) if has_tasks_upstream else self.latest_ms
+        may_be_behind = self._time.limit_ms < math.inf or self._time.complete_ms < self.latest_ms
+        reached_ms = min(self.latest_ms, self._time.now_ms) if may_be_behind else self.latest_ms
         return reached_ms - self._kept_ms
 
     async def load(self, fields: Sequence[bytes | None], times_ms: Sequence[int]) -> None:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from redbroker.engine.streams.stored_task import StateReads
     from redbroker.streams.state.records import Records
     from redbroker.streams.state.stores.state import State
-    from redbroker.streams.state.stream_time import StreamTime
+    from redbroker.streams.state.stream_time import SavedTime, StreamTime
 
 
 Part = TypeVar("Part", Store, Timers, WindowStore, References, NotedTimes)
@@ -58,7 +58,7 @@ class TaskState:
         self._fields = fields or {}
         self._histories: dict[str, History] = {}  # by store
         self._replaced_rows: dict[str, ReplacedRows] = {}  # by store
-        self._time_before_batch: tuple[int, int] | None = None  # `now_ms` and `seen_ms`
+        self._time_before_batch: SavedTime | None = None
         self.on_roll_back: list[Callable[[], None]] = []
         self.on_accept: list[Callable[[], None]] = []
         self.input_watchers: defaultdict[str, list[Callable[[Records], None]]] = defaultdict(list)
@@ -141,7 +141,7 @@ class TaskState:
 
     def begin_batch(self) -> None:
         """Remember the stream time, so that `roll_back` can restore it."""
-        self._time_before_batch = self._time.now_ms, self._time.seen_ms
+        self._time_before_batch = self._time.save()
 
     def accept(self) -> None:
         """Keep all changes since the last `accept` or `roll_back`, so that the next commit stores them."""
@@ -154,7 +154,7 @@ class TaskState:
     def roll_back(self) -> None:
         """Undo all changes that are not accepted, and restore the stream time of `begin_batch`."""
         if self._time_before_batch is not None:
-            self._time.now_ms, self._time.seen_ms = self._time_before_batch
+            self._time.restore(self._time_before_batch)
             self._time_before_batch = None
         for part in self._parts.values():
             part.roll_back()

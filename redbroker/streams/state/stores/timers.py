@@ -111,6 +111,20 @@ class Timers:
             for time_ms, member in right_timers:  # all go back, so that they come in the order of their new times
                 self.put(member, time_ms)
 
+    async def pop_if_due(self, member: bytes, now_ms: int) -> list[tuple[int, bytes]]:
+        """Remove and return the timer of one member, as `pop_due` does, if it is due at `now_ms`."""
+        while self._horizon[0] <= now_ms and len(self._times) < CACHED_TIMERS_MAX:
+            await self._load_more()
+        if member not in self._times and self._horizon[0] <= now_ms:
+            score = await self._reads.call(self._key, "ZSCORE", self._key, member)
+            time_ms = None if score is None else int(score)
+        else:
+            time_ms = self._times.get(member)
+        if time_ms is None or time_ms > now_ms:
+            return []
+        self.put(member, None)
+        return [(time_ms, member)]
+
     async def _pop_stored(self, now_ms: int, max_count: int) -> list[tuple[int, bytes]]:
         """Remove and return up to `max_count` timers whose stored time is not after `now_ms`, earliest first.
 

@@ -6,11 +6,13 @@ import asyncio
 from collections.abc import Callable
 from random import Random
 from typing import Any
+from unittest import mock
 
 import pytest
 
 from redbroker import Producer, RedBroker, hopping, session, sliding, tumbling
-from redbroker.streams.run.tasks.quiet_tasks import QuietTasks
+from redbroker.streams.plan import waits
+from redbroker.streams.run.tasks import silence_watch
 from tests.support.apps import instance_of
 from tests.support.repetitions import seeds
 from tests.support.servers import Server
@@ -24,6 +26,12 @@ MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
 BUSY = "k2"
 QUIET = "k3"  # in another one of two or four partitions
+
+
+@pytest.fixture
+def wait_of_4_s(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(waits, "LONG_WAIT_MS", 4_000)
+    monkeypatch.setattr(waits, "SHORT_WAIT_MS", 4_000)
 
 
 def restart_timer(value: int, ctx: Any) -> None:
@@ -87,7 +95,7 @@ async def list_results(shape: str, partitions: int, *, is_backlog: bool) -> list
             for key, second in sends:
                 await t.advance((start_ms - t.clock.now_ms()) // 1_000 + second)
                 await t.send("events", 1, key=key)
-        await t.advance(5 if is_backlog else "15m")
+        await t.advance("15m")
         assert count_late(app) == 0
         assert app.health()["streams"]["tasks"] in (partitions, 2 * partitions)
         return sorted((record.key, repr(record.value)) for record in await t.records("results"))
@@ -123,7 +131,7 @@ async def test_a_producer_that_is_minutes_behind_loses_no_record(app: RedBroker,
             await t.send("events", 1, key=BUSY, timestamp_ms=t.clock.now_ms() - age_ms)
             await t.send("events", 1, key=QUIET, timestamp_ms=t.clock.now_ms() - age_ms - lag_ms)
             if step == 6:
-                async with t.backlog():  # a restart keeps the lag
+                async with t.backlog():  # a restart
                     pass
             await t.advance(dice.randrange(5, 40))
         assert await close_and_add_up(t) == 24
@@ -187,7 +195,7 @@ async def test_a_partition_follows_only_as_far_as_its_results_need(app: RedBroke
         start_ms = t.clock.now_ms() - 24 * HOUR_MS
         await t.send("events", 5, key=QUIET, timestamp_ms=start_ms)
         await t.send("events", 0, key=BUSY, timestamp_ms=start_ms + HOUR_MS)
-        await t.advance(3)
+        await t.advance(15 * 60 - 1)
         assert await t.sent("sums") == []
         await t.advance(1)
         assert await t.sent("sums") == [b"5"]
@@ -210,12 +218,12 @@ async def test_a_clock_that_is_ahead_closes_no_window_of_another_partition(app: 
     async with app.test() as t:
         await t.send("events", 1, key=QUIET)
         await t.send("events", 0, key=BUSY, timestamp_ms=t.clock.now_ms() + 50 * MINUTE_MS)
-        await t.advance(10)
-        await t.advance(10)
-        await t.send("events", 1, key=QUIET)
+        await t.advance("15m")
+        await t.send("events", 1, key=QUIET, timestamp_ms=t.clock.now_ms() - 15 * MINUTE_MS)
         assert await close_and_add_up(t) == 2
 
 
+@pytest.mark.usefixtures("wait_of_4_s")
 async def test_a_partition_with_an_open_transaction_is_not_quiet(app: RedBroker) -> None:
     sum_minutes(app)
     async with app.test() as t, Producer(storage=t._connection, transactional_id="slow") as producer:
@@ -232,21 +240,15 @@ async def test_a_partition_with_an_open_transaction_is_not_quiet(app: RedBroker)
 
 
 async def test_an_idle_app_asks_for_no_ends(app: RedBroker, monkeypatch: pytest.MonkeyPatch) -> None:
-    asked_tasks = []
-    load_ends = QuietTasks._load_ends
-
-    async def note_and_load(quiet_tasks: QuietTasks, tasks: Any) -> Any:
-        asked_tasks.extend(tasks)
-        return await load_ends(quiet_tasks, tasks)
-
+    load_end_offsets = mock.AsyncMock(wraps=silence_watch.load_end_offsets)
     sum_minutes(app)
     async with app.test() as t:
         for key in QUIET, BUSY:
             await t.send("events", 1, key=key)
-        monkeypatch.setattr(QuietTasks, "_load_ends", note_and_load)
+        monkeypatch.setattr(silence_watch, "load_end_offsets", load_end_offsets)
         await t.advance(10)
         await t.advance(600)
-        assert asked_tasks == []
+        assert load_end_offsets.call_count == 0
 
 
 # --- on a real server ------------------------------------------------------------------------------------------------
@@ -258,6 +260,7 @@ def make_alerting_app(url: str, alerts: list[int]) -> RedBroker:
     return app
 
 
+@pytest.mark.usefixtures("wait_of_4_s")
 async def test_a_timer_fires_by_the_time_of_another_process(valkey: Server) -> None:
     alerts: list[int] = []
     apps = [make_alerting_app(valkey.url, alerts) for _ in range(2)]
@@ -269,6 +272,7 @@ async def test_a_timer_fires_by_the_time_of_another_process(valkey: Server) -> N
 
 
 @pytest.mark.long
+@pytest.mark.usefixtures("wait_of_4_s")
 async def test_the_time_in_which_redis_takes_no_writes_is_no_silence(valkey: Server) -> None:
     alerts: list[int] = []
     app = make_alerting_app(valkey.url, alerts)
