@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from itertools import product
 from typing import TYPE_CHECKING
 
 from redbroker.admin.positions import Position, resolve_position
 from redbroker.admin.reports import catalog
 from redbroker.admin.reports.applications import get_application_store, load_application
 from redbroker.base.errors import value_or_raise
+from redbroker.engine.keys import TaskKeys
 from redbroker.engine.streams.stored_state import delete_state
 from redbroker.streams.state.description import Application, RecordId
 
@@ -31,11 +33,29 @@ async def reset_application(
     starts = await resolve_starts(cluster, application, to)
     # This description replaces the stored one. It has no subtopologies, only says what to read.
     reset = Application(
-        id=name, tables=application.tables, starts=starts, skipped=skipped or {}, originals=originals or {}
+        id=name,
+        tables=application.tables,
+        starts=starts,
+        skipped=skipped or {},
+        originals=originals or {},
+        loaded=await _find_loaded_tables(cluster, application),
     )
     await _delete_state(cluster, application, audited_as="reset stream application")
     await get_application_store(cluster.engine).change(name, lambda _: reset.model_dump_json().encode())
     return starts
+
+
+async def _find_loaded_tables(cluster: OverRedis, application: Application) -> dict[str, int]:
+    """Return the tables that were reference data from the first event on, so that a replay treats them alike."""
+    engine = cluster.engine
+    loaded = dict(application.loaded)
+    for part in application.parts:
+        topics = [operation.topic for operation in part.operations if operation.plan and operation.plan.reference]
+        for topic, partition in product(topics, range(part.partitions)):
+            key = TaskKeys(engine.settings.key_prefix, application.id, part.name, partition).task
+            if loaded_ms := await engine.storage.call(key, "HGET", key, f"loaded {topic}"):
+                loaded[f"{topic}:{partition}"] = int(loaded_ms)
+    return loaded
 
 
 async def resolve_starts(cluster: OverRedis, application: Application, to: Position) -> dict[str, list[int]]:

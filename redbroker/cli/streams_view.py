@@ -127,7 +127,11 @@ def _build_wait_rows(application: Application, state: ApplicationSnapshot) -> li
         awaited = [task["waits_for"] for task in state["tasks"] if task["subtopology"] == part.name]
         waiting_for = ", ".join(dict.fromkeys(filter(None, awaited))) or None
         rows.append(
-            {"subtopology": part.name, "awaits_silent_partition": ", or ".join(waits), "waiting_for": waiting_for}
+            {
+                "subtopology": part.name,
+                "awaits_silent_partition": ", or ".join(waits),
+                "waiting_for_partition": waiting_for,
+            }
         )
     return rows
 

@@ -157,6 +157,7 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
                           unmatched                JSON: {join: records that have found no row}
                           reference <topic>        JSON: whether its rows are reference data, see
                                                    streams/run/references.py
+                          loaded <topic>           time of the first row, if all its events have got reference data
     outbox       list     "<topic> <partition> <record batch>": outputs that may not be in their partitions yet
     store:<NAME>          hash  key -> value; sliding windows and sessions: key -> all its windows
     store:<NAME>:<start>  hash  key -> value in the window that begins at this time

@@ -5,6 +5,8 @@ Each story runs live, with deployments in between, and as a replay on a later da
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from operator import itemgetter
@@ -17,6 +19,7 @@ import pytest
 from redbroker import Producer, RedBroker
 from tests.streams.results.reading import run_on_virtual_time
 from tests.streams.results.verdict import collect_warnings
+from tests.support.command import own_process
 from tests.support.servers import Server
 from tests.support.streams import until_settled
 
@@ -126,8 +129,10 @@ async def run_story(story: Story, shape: str, pace: str, *, has_timestamp: bool)
     return found
 
 
-@pytest.mark.parametrize("pace", ["live", "deployments", "replay"])
-@pytest.mark.parametrize("has_timestamp", [True, False])
+# Without `timestamp=`, a replay needs the verdict of the first run: see the next tests.
+@pytest.mark.parametrize(
+    ("has_timestamp", "pace"), [*itertools.product([True, False], ["live", "deployments"]), (True, "replay")]
+)
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("count", [1, pytest.param(12, marks=pytest.mark.long)])
 def test_a_sale_gets_the_product_from_when_it_was_sent(count: int, shape: str, has_timestamp: bool, pace: str) -> None:
@@ -140,15 +145,39 @@ def test_a_sale_gets_the_product_from_when_it_was_sent(count: int, shape: str, h
         assert not warnings, seed
 
 
-@pytest.mark.parametrize("shape", ["direct", "both repartitioned"])
-async def test_a_replay_on_a_server_equals_the_first_run(valkey: Server, shape: str) -> None:
-    story = Story(1, has_timestamp=True)
-    for application_id, chapters in ("first", story.chapters), ("replay", [[]]):
-        app = RedBroker(valkey.url, application_id=application_id)
-        found = declare(app, shape, has_timestamp=True)
-        async with app, Producer(valkey.url) as producer:
-            for chapter in chapters:
+async def run_and_replay(
+    url: str, chapters: list[list[Sent]], shape: str, *, has_timestamp: bool
+) -> list[dict[int, Any]]:
+    """Return the results of the first run, and those after a reset."""
+    results = []
+    for sent_chapters in chapters, [[]]:
+        app = RedBroker(url, application_id="shop")
+        results.append(declare(app, shape, has_timestamp=has_timestamp))
+        async with app, Producer(url) as producer:
+            for chapter in sent_chapters:
                 for topic, key, value, timestamp_ms in chapter:
                     await producer.send(topic, encode(value), key=key.encode(), timestamp_ms=timestamp_ms)
                 await until_settled(app)
-        assert found == story.expected
+        reset = await asyncio.to_thread(own_process, "streams", "reset", "shop", "--yes", f"--storage={url}")
+        assert reset.code == 0, reset
+    return results
+
+
+@pytest.mark.parametrize("has_timestamp", [True, False])
+@pytest.mark.parametrize("shape", ["direct", "both repartitioned"])
+async def test_a_replay_after_a_reset_equals_the_first_run(valkey: Server, shape: str, has_timestamp: bool) -> None:
+    story = Story(1, has_timestamp=has_timestamp)
+    results = await run_and_replay(valkey.url, story.chapters, shape, has_timestamp=has_timestamp)
+    assert results == [story.expected] * 2
+
+
+@pytest.mark.parametrize("has_timestamp", [True, False])
+async def test_a_live_sale_from_before_the_first_product_gets_none_in_a_replay(
+    valkey: Server, has_timestamp: bool
+) -> None:
+    def sell(number: int, time_ms: int) -> list[Sent]:
+        return [Sent("sales", "p0", {"id": number, "ms": time_ms}, time_ms)]
+
+    chapters = [sell(0, START_MS - DAY), [Sent("products", "p0", 5, START_MS)], sell(1, START_MS + MINUTE)]
+    results = await run_and_replay(valkey.url, chapters, "direct", has_timestamp=has_timestamp)
+    assert results == [{0: None, 1: 5}] * 2

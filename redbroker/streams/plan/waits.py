@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal
 
-from redbroker.streams.plan.timing import Timing, list_ordered, needs_time_order
+from redbroker.streams.plan.timing import Timing, has_timers, list_ordered, needs_time_order
 
 if TYPE_CHECKING:
     from redbroker.streams.plan.nodes import Node, Subtopology
@@ -23,7 +23,7 @@ LONG_WAIT_MS = 900_000
 """The wait for a silent partition without `idle=`. A producer can stall so long, as in a deployment."""
 SHORT_WAIT_MS = 10_000
 """Takes its place where the silent partition holds up the results of the others."""
-WaitingRecords = Literal["none", "old", "all"]
+WaitingRecords = Literal["none", "old", "behind results", "all"]
 
 
 @dataclass(frozen=True)
@@ -34,11 +34,13 @@ class Waits:
     watched_topics    these event topics, and those that its records meet later, if they wait for each other there
     wait_ms           how long a silent partition holds up what the other partitions have made due
     waiting_records   which records are not processed meanwhile, because their order matters. Those are `old` that
-                      were older than `wait_ms` when they arrived
+                      were older than `wait_ms` when they arrived. `behind results` adds those before which a held
+                      result is due
     feeds_order       whether the records that it sends wait like that in a later task
     followed_topics   those whose time a task follows if its own partition is silent. Empty if it holds no results
     follow_after_ms   how long its own partition must be silent for that
     meets_others      whether its events meet the records of other partitions or topics in a task
+    senders_wait      whether they have already done so in an earlier task
     """
 
     inputs: Mapping[str, frozenset[str]] = field(default_factory=dict)
@@ -49,6 +51,7 @@ class Waits:
     followed_topics: frozenset[str] = frozenset()
     follow_after_ms: int = LONG_WAIT_MS
     meets_others: bool = False
+    senders_wait: bool = False
 
     def keep_only_following(self) -> Waits:
         """Return the waits for `app.test()`, in which a silent partition holds up nothing but its own results."""
@@ -84,7 +87,7 @@ class EventPaths:
         followed_topics = frozenset[str]()
         if not all(source.internal for source in subtopology.sources):
             followed_topics = followed_topics.union(*map(self._find_origins, _list_holders(subtopology)))
-        has_other_inputs = len(subtopology.sources) > 1 or subtopology.sources[0].internal
+        senders = [self._timing.sender_by_topic[topic] for topic in inputs if topic in self._plan.internal]
         return Waits(
             inputs=inputs,
             watched_topics=watched_topics,
@@ -93,7 +96,8 @@ class EventPaths:
             feeds_order=bool(later_ordered),
             followed_topics=followed_topics,
             follow_after_ms=min(_list_idle_ms(subtopology.nodes), default=max(wait_ms, LONG_WAIT_MS)),
-            meets_others=bool(inputs) and has_other_inputs,
+            meets_others=bool(inputs) and _mixes_partitions(subtopology),
+            senders_wait=any(map(_mixes_partitions, senders)),
         )
 
     def _find_origins(self, node: Node) -> frozenset[str]:
@@ -125,7 +129,9 @@ class EventPaths:
             if any(idle_lists):
                 return min(map(max, filter(None, idle_lists)))
         holds_up_nothing = all(_has_windows(node) and node.delay is None for node in fed_operations)
-        return LONG_WAIT_MS if holds_up_nothing else SHORT_WAIT_MS
+        if holds_up_nothing and not self._must_not_pass_held_results(subtopology):
+            return LONG_WAIT_MS
+        return SHORT_WAIT_MS
 
     def _choose_waiting_records(
         self, subtopology: Subtopology, fed_operations: list[Node], strict_order: bool
@@ -135,7 +141,7 @@ class EventPaths:
         if not has_several_partitions:
             return "none"
         if self._must_not_pass_held_results(subtopology):
-            return "all"
+            return "all" if strict_order else "behind results"
         if self._ordered.isdisjoint(fed_operations):
             return "none"
         return "all" if strict_order else "old"
@@ -150,8 +156,8 @@ class EventPaths:
             for node in before_order.intersection(subtopology.nodes):
                 if node is holder or holder not in self._causes[node]:
                     continue
-                # Only final windows hold all their results. The others send some at once, which would pass the rest.
-                mixes_keys = node.operation == "sink" and not _has_windows(holder)
+                # A record fires the timer of its own key first, which keeps the order only until the key changes.
+                mixes_keys = node.operation == "sink" and has_timers(holder)
                 if mixes_keys or len(node.causing_parents) > 1:
                     return True
         return False
@@ -170,6 +176,10 @@ def _find_causes(plan: Plan, node: Node) -> set[Node]:
         if cause in plan.sinks_by_source and plan.sources[str(cause.topic)].is_awaited:
             pending.append(plan.sinks_by_source[cause])
     return causes
+
+
+def _mixes_partitions(subtopology: Subtopology) -> bool:
+    return len(subtopology.sources) > 1 or subtopology.sources[0].internal
 
 
 def _has_windows(node: Node) -> bool:

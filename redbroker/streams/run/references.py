@@ -21,7 +21,7 @@ import orjson
 from redbroker.base.errors import KafkaError
 from redbroker.streams.plan.lookups import list_in_task
 from redbroker.streams.run.time_spans import find_load_end_ms, find_next_ms, load_time_span
-from redbroker.streams.state.reference_data import HOUR_MS, Verdict, judge_table
+from redbroker.streams.state.reference_data import HOUR_MS, MINUTE_MS, TimeSpan, Verdict, judge_table
 from redbroker.streams.state.stores.view import TimedValue, View
 
 if TYPE_CHECKING:
@@ -131,7 +131,17 @@ class References:
     needs_origins   whether its records must show a task downstream when they were sent
     """
 
-    def __init__(self, engine: Engine, subtopology: Subtopology, task_key: bytes, fields: Mapping[str, bytes]) -> None:
+    def __init__(
+        self,
+        engine: Engine,
+        subtopology: Subtopology,
+        partition: int,
+        task_key: bytes,
+        fields: Mapping[str, bytes],
+        clock: Callable[[], int],
+    ) -> None:
+        self._partition = partition
+        self._clock = clock
         self._engine = engine
         self._subtopology = subtopology
         self._task_key = task_key
@@ -140,9 +150,11 @@ class References:
             if source.reference is not None:
                 self.by_topic[source.topic] = JudgedTable(source.reference, fields.get(f"reference {source.topic}"))
         self._saved = {topic: table.encode() for topic, table in self.by_topic.items()}
+        self._unsaved_loads: dict[str, int] = {}  # by topic: the first rows of tables that came before all events
+        self._must_judge_later_tables = any(source.later_references for source in subtopology.sources)
         self.needs_origins = False
 
-    async def judge_later_tables(self) -> None:
+    async def _judge_later_tables(self) -> None:
         """Set `needs_origins`, unless all tables downstream go by the time of the events. Headers cost much CPU."""
         for source in self._subtopology.sources:
             for reference in source.later_references:
@@ -150,15 +162,23 @@ class References:
                 with suppress(KafkaError):
                     verdict = await self._load_verdict(reference)
                 self.needs_origins |= verdict is None or verdict.is_loaded_later
+        self.needs_origins |= bool(self._subtopology.plan.stored.loaded)
+        self._must_judge_later_tables = False
 
     async def judge(self, inputs: Mapping[str, WaitingRecords], seen_ms: int) -> bool:
         """Judge the tables that have rows, if events exist. Return whether the task may take its next records now."""
+        if self._must_judge_later_tables and self._has_events(inputs):
+            await self._judge_later_tables()
         if not self.by_topic or not any(map(len, inputs.values())):
             return True
         had_events = self._has_events(inputs)
         try:
-            for table in self._list_unjudged(inputs):
-                table.verdict = await self._load_verdict(table.reference)
+            for topic in self._list_unjudged(inputs):
+                table = self.by_topic[topic]
+                remembered_ms = self._subtopology.plan.stored.loaded.get(f"{topic}:{self._partition}")
+                table.verdict = await self._load_verdict(table.reference, seen_ms, remembered_ms)
+                if table.verdict is not None and table.is_loaded_later and seen_ms <= 0:
+                    self._unsaved_loads[topic] = table.verdict.loaded_ms
                 if table.verdict is None and had_events:  # retention has emptied a topic upstream
                     table.verdict = Verdict(is_reference=table.reference.events_have_timestamp)
             for topic, table in self.by_topic.items():
@@ -190,16 +210,18 @@ class References:
     def _has_events(self, inputs: Mapping[str, WaitingRecords]) -> bool:
         return any(len(task_input) for topic, task_input in inputs.items() if topic not in self.by_topic)
 
-    def _list_unjudged(self, inputs: Mapping[str, WaitingRecords]) -> list[JudgedTable]:
-        """Return the tables without a verdict of which the task has got rows."""
-        tables = []
+    def _list_unjudged(self, inputs: Mapping[str, WaitingRecords]) -> list[str]:
+        """Return the topics without a verdict of which the task has got rows."""
+        topics = []
         for topic, table in self.by_topic.items():
             task_input = inputs[topic]
             if table.verdict is None and (len(task_input) or task_input.offset):
-                tables.append(table)
-        return tables
+                topics.append(topic)
+        return topics
 
-    async def _load_verdict(self, reference: Reference) -> Verdict | None:
+    async def _load_verdict(
+        self, reference: Reference, processed_ms: int = -1, remembered_ms: int | None = None
+    ) -> Verdict | None:
         """Judge a table by all partitions, since one partition can get its first row late. None if a side is empty."""
         event_sources = self._list_sources(reference.event_topics)
         events = await load_time_span(self._engine, event_sources)
@@ -209,10 +231,24 @@ class References:
         if not any(row_spans):
             return None
         first_row_ms = max(span.first_ms for span in row_spans if span is not None)
-        next_event_ms: float = events.first_ms
-        if events.first_ms < first_row_ms - HOUR_MS:
-            next_event_ms = await find_next_ms(self._engine, event_sources, first_row_ms - HOUR_MS)
-        return judge_table(first_row_ms, events, next_event_ms, events_have_timestamp=reference.events_have_timestamp)
+        if remembered_ms is not None and first_row_ms >= remembered_ms:  # otherwise the topic has other rows now
+            return Verdict(is_reference=True, loaded_ms=first_row_ms)
+        return judge_table(
+            first_row_ms,
+            await self._leave_out_live_events(event_sources, events, first_row_ms),
+            events_have_timestamp=reference.events_have_timestamp,
+            clock_ms=self._clock(),
+            processed_ms=processed_ms,
+        )
+
+    async def _leave_out_live_events(self, sources: Sequence[Source], events: TimeSpan, first_row_ms: int) -> TimeSpan:
+        """Return the span of an import that ends an hour before its table, so that later events change no verdict."""
+        history_end_ms = first_row_ms - HOUR_MS
+        if not events.first_ms < history_end_ms <= events.last_ms or events.written_ms < first_row_ms:
+            return events
+        if await find_next_ms(self._engine, sources, history_end_ms) < events.written_ms - MINUTE_MS:
+            return events  # the import goes on beyond the first row
+        return events._replace(last_ms=history_end_ms - 1)
 
     def list_tables(self, node: Node) -> list[JudgedTable]:
         """Return the tables of this task from which a node gets its rows. Empty if it has events, too."""
@@ -267,6 +303,9 @@ class References:
             if encoded != self._saved[topic]:
                 changes.add("HSET", self._task_key, [f"reference {topic}", encoded], step=2)
                 self._saved[topic] = encoded
+        while self._unsaved_loads:
+            topic, loaded_ms = self._unsaved_loads.popitem()
+            changes.add("HSET", self._task_key, [f"loaded {topic}", loaded_ms], step=2)
 
 
 class ReferenceView(View):

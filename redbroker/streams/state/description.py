@@ -215,6 +215,7 @@ class Application(Described):
     starts      where tasks without a position begin to read: the offset of each partition, by topic. A reset sets them
     skipped     the records that tasks do not process, sorted, by topic. A reset sets them, for resent records
     originals   the records that tasks process in place of a skipped copy, sorted, by topic
+    loaded      by `topic:partition`: the time of the first row of a table that was reference data before a reset
     tables      the topics that it reads only as tables. After a reset, these are always read from their start
     is_sorted   whether the process that started last sorts internal topics. Earlier versions remove this field
     unused      the stores and internal topics that only earlier topologies had
@@ -226,6 +227,7 @@ class Application(Described):
     starts: dict[str, list[int]] = {}
     skipped: dict[str, list[RecordId]] = {}
     originals: dict[str, list[RecordId]] = {}
+    loaded: dict[str, int] = {}
     tables: list[str] = []
     is_sorted: bool = False
     unused: list[StatefulNode] = []

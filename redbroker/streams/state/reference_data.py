@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 MINUTE_MS = 60_000
 HOUR_MS = 3_600_000
-HEAD_START_MAX_MS = 6 * HOUR_MS
-"""So long before a table on their clock can events begin, if they do not show that they were imported."""
+NEARNESS = 10
+"""Two topics were written together if the time between them is less than the age of the events, divided by this."""
 
 
 class TimeSpan(NamedTuple):
@@ -31,6 +31,11 @@ class TimeSpan(NamedTuple):
     first_ms: int
     last_ms: int
     written_ms: int
+
+    @property
+    def is_delayed(self) -> bool:
+        """Whether the first record shows that it was written well after its time, as in an import."""
+        return self.written_ms - self.first_ms > MINUTE_MS
 
 
 class Verdict(NamedTuple):
@@ -67,18 +72,38 @@ class RowLimit(NamedTuple):
     event_ends: Mapping[str, int] | None = MappingProxyType({})
 
 
-def judge_table(first_row_ms: int, events: TimeSpan, next_event_ms: float, *, events_have_timestamp: bool) -> Verdict:
+def judge_table(
+    first_row_ms: int, events: TimeSpan, *, events_have_timestamp: bool, clock_ms: int, processed_ms: int = -1
+) -> Verdict:
     """Return how to treat a table whose first row has this time.
 
-    next_event_ms           the time of the first event from an hour before that row on; infinite if there is none
     events_have_timestamp   stands for `timestamp=`
+    processed_ms            the time up to which the task has already processed events; -1 if it has processed none
     """
-    head_start_ms = first_row_ms - events.first_ms
-    is_after_history = head_start_ms > HOUR_MS and next_event_ms >= max(first_row_ms + 1, events.written_ms)
-    age_ms = events.written_ms - events.first_ms
-    is_long_after_start = head_start_ms > (age_ms / 2 if age_ms > MINUTE_MS else HEAD_START_MAX_MS)
-    if is_after_history or is_long_after_start:
+    if _was_loaded_later(first_row_ms, events, clock_ms, processed_ms):
         return Verdict(is_reference=True, loaded_ms=first_row_ms)
     if events_have_timestamp:
         return Verdict(is_reference=True, dated_until_ms=events.written_ms - HOUR_MS)
     return Verdict()
+
+
+def _was_loaded_later(first_row_ms: int, events: TimeSpan, clock_ms: int, processed_ms: int) -> bool:
+    """Return whether the table begins long after the last event, or was written while old events were sent.
+
+    A table that merely begins later than its events is not: these may be orders from before the first customer.
+    """
+    if first_row_ms - events.last_ms > HOUR_MS:
+        return True
+    if events.is_delayed:
+        # The events are written with a delay, so some from before the first row can still be written after it.
+        is_loaded_meanwhile = events.written_ms <= first_row_ms and 0 <= processed_ms < first_row_ms
+        return is_loaded_meanwhile or _are_written_together(first_row_ms, events.first_ms, events.written_ms)
+    if first_row_ms - processed_ms <= HOUR_MS:
+        return False  # the app runs live: the table was empty so far, or compaction has removed its earlier rows
+    # The events do not say when they were written, so it may have been just now.
+    return clock_ms - events.first_ms > HOUR_MS and _are_written_together(first_row_ms, events.first_ms, clock_ms)
+
+
+def _are_written_together(row_ms: int, event_ms: int, written_ms: int) -> bool:
+    """Return whether a row is near the time at which an event was written, compared with the age of that event."""
+    return abs(row_ms - written_ms) < min((written_ms - event_ms) / NEARNESS, HOUR_MS)

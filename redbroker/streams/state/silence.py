@@ -29,11 +29,13 @@ class Reading(NamedTuple):
     offset       after the last record
     time_ms      the largest time of the records
     resumed_ms   the time of the first record after the last pause
+    good_end     the offset after the last record that has not failed. Those behind it do not end a silence
     """
 
     offset: int = 0
     time_ms: int = -1
     resumed_ms: int = -1
+    good_end: float = math.inf
 
 
 @dataclass
@@ -67,6 +69,8 @@ class RecentWrites:
             self.writes.append(Write(clock_ms, offset=self._end))
         while self.writes and self.writes[0].clock_ms + wait_ms <= clock_ms:
             self.writes.popleft()
+        while self.writes and self.writes[-1].offset >= reading.good_end and reading.offset >= end:
+            self.writes.pop()
         for write in reversed(self.writes):
             if write.first_ms is not None:
                 break

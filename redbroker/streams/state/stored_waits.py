@@ -25,7 +25,9 @@ def list_reading_fields(topic: str) -> list[str]:
 
 def encode_reading(topic: str, reading: Reading, processed_ms: int) -> dict[str, str]:
     """Return the field of an event topic. `processed_ms` is the largest time among its processed records."""
-    return {f"read {topic}": f"{reading.offset} {reading.time_ms} {reading.resumed_ms} {processed_ms}"}
+    return {
+        f"read {topic}": f"{reading.offset} {reading.time_ms} {reading.resumed_ms} {reading.good_end} {processed_ms}"
+    }
 
 
 def decode_reading(fields: Fields, topic: str) -> Reading:
@@ -43,8 +45,8 @@ def decode_topic_ms(fields: Fields, topic: str) -> int:
 def _decode(fields: Fields, topic: str) -> tuple[Reading, int]:
     processed_offset = int(fields.get(f"in {topic}") or 0)
     if stored := fields.get(f"read {topic}"):
-        offset, time_ms, resumed_ms, processed_ms = map(int, stored.split())
+        offset, time_ms, resumed_ms, good_end, processed_ms = map(int, stored.split())
         if offset >= processed_offset:
-            return Reading(offset, time_ms, resumed_ms), processed_ms
+            return Reading(offset, time_ms, resumed_ms, good_end), processed_ms
     seen_ms = int(fields.get("seen") or -1) if processed_offset else -1
     return Reading(processed_offset, seen_ms), seen_ms

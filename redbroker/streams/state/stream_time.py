@@ -140,6 +140,7 @@ class StreamTime:
         self.passed_upstream = Passed()
         self.overdue_ms = -1
         self.follow_ms = -1
+        self.senders_wait = False  # a task upstream can have gone on without the partition of a record
         self._missed_ms = -1  # the last closed time that a record has got, because its own partition was behind it
         self.held_ms = math.inf
         self.held_upstream = Held()

@@ -58,7 +58,8 @@ def test_a_stopped_application_has_its_graph_and_its_numbers(site: Site, valkey:
     assert "state stopped lag 13 records late records 5 stores" in text
     assert "orders-source 0 2 0 per-minute 5 0 0" in text
     [key] = valkey.command("KEYS", "*:store:customers")
-    assert f"customers table 1 {valkey.command('MEMORY', 'USAGE', key)} B rates table 0 0 B per-minute count 1" in text
+    # The first minute is still stored, because it waits for the silent partition.
+    assert f"customers table 1 {valkey.command('MEMORY', 'USAGE', key)} B rates table 0 0 B per-minute count 2" in text
     assert "customers:0 none 2023-11-14 22:24:00.000 0 customers 0 orders 7 customers:1" in text
     assert "shop stopped 0 5 13 5" in site.text("/streams")
     for path in ("/streams", "/group?name=shop", "/topics/orders", "/topics/sales/groups", "/find?name=sho"):

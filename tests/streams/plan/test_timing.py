@@ -78,7 +78,7 @@ def test_what_a_task_depends_on(app: RedBroker, build: Callable[[Any], Any], on_
 
 @pytest.mark.slow
 async def test_a_backlog_is_not_late_beside_an_internal_topic(valkey: Server) -> None:
-    clicks = [("sales", 0, "k2", number * 1_000) for number in range(300)]
+    clicks = [("sales", 0, "k2", number * 1_000) for number in range(301)]
     await write(valkey.url, [*clicks, ("other", 0, "k2", 300_000)])
     app = RedBroker(valkey.url, application_id="app", max_partition_fetch_bytes=100)
     known = app.stream("sales").join(app.stream("other").repartition().to_table(), add, how="left")
@@ -88,7 +88,7 @@ async def test_a_backlog_is_not_late_beside_an_internal_topic(valkey: Server) ->
         async def has_all_minutes() -> bool:
             return len(await values(app, "totals")) == 5
 
-        await until(has_all_minutes)  # the last one closes when its partition follows that of the row
+        await until(has_all_minutes)
         assert await values(app, "totals") == [60] * 5
         assert count_late(app) == 0
 

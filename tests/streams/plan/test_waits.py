@@ -44,7 +44,7 @@ SHAPES = {
     "timers that meet records": (
         lambda sales, others: sales.process(ignore, on_timer=ignore).merge(others).to_table(),
         10,
-        "all",
+        "behind results",
     ),
 }
 

@@ -223,13 +223,12 @@ async def test_flights_that_are_sent_during_the_first_load_get_all_of_it(
         assert await t.sent("seats") == seats
 
 
-@pytest.mark.parametrize("time", [get_ms, None])
-async def test_flights_from_before_the_planes_get_them_as_of_the_first_live_flight(app: RedBroker, time: Time) -> None:
-    join_directly(app, time).map(lambda flight: flight["seats"]).to("seats")
+async def test_flights_from_before_the_planes_get_them_as_of_the_first_live_flight(app: RedBroker) -> None:
+    join_directly(app, get_ms).map(lambda flight: flight["seats"]).to("seats")
     async with app.test(start=START) as t:
         async with t.backlog():
             old_flights = [{"plane": "N1", "ms": NOW_MS - 3 * HOUR + number} for number in range(25)]
-            await send_flights(t, old_flights, join_directly, time)
+            await send_flights(t, old_flights, join_directly, get_ms)
             for seats in range(30):
                 await t.advance(60)
                 await t.send("planes", {"seats": seats}, key="N1")

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
-from hypothesis import assume, given
+from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.streams.state.reference_data import HOUR_MS, MINUTE_MS, TimeSpan, Verdict, judge_table
@@ -20,8 +18,7 @@ NOW_MS = 1_800_000_000_000
 def judge(first_row_ms: int, first_ms: int, last_ms: int, written_ms: int | None) -> Verdict:
     """`written_ms` is None for events that have their times as record timestamps."""
     events = TimeSpan(first_ms, last_ms, first_ms if written_ms is None else written_ms)
-    next_ms = max(first_ms, first_row_ms - HOUR_MS) if last_ms >= first_row_ms - HOUR_MS else math.inf
-    return judge_table(first_row_ms, events, next_ms, events_have_timestamp=written_ms is not None)
+    return judge_table(first_row_ms, events, events_have_timestamp=written_ms is not None, clock_ms=NOW_MS)
 
 
 @given(
@@ -54,14 +51,12 @@ def test_a_table_from_after_all_events_comes_first_whenever_the_app_starts(
     first_row_before_end_ms=st.integers(-HOUR_MS, 400 * DAY_MS),
     writing=st.sampled_from(["record timestamps", "live", "replayed"]),
 )
-def test_a_table_that_begins_before_or_early_among_the_events_takes_turns_with_them(
+def test_a_table_that_begins_before_or_among_the_events_takes_turns_with_them(
     ended_ago_ms: int, span_ms: int, first_row_before_end_ms: int, writing: str
 ) -> None:
     last_ms = NOW_MS - ended_ago_ms
     first_ms = last_ms - span_ms
     written_ms = {"record timestamps": None, "live": first_ms + 50, "replayed": NOW_MS}[writing]
-    head_start_ms = span_ms - first_row_before_end_ms
-    assume(head_start_ms < ((NOW_MS - first_ms) / 2 if writing == "replayed" else 6 * HOUR_MS))
     verdict = judge(last_ms - first_row_before_end_ms, first_ms, last_ms, written_ms)
     assert not verdict.is_loaded_later
     assert verdict.is_reference == (written_ms is not None)
@@ -70,11 +65,3 @@ def test_a_table_that_begins_before_or_early_among_the_events_takes_turns_with_t
 @given(first_ago_ms=st.integers(0, HOUR_MS), row_ago_ms=st.integers(0, HOUR_MS))
 def test_a_young_program_with_one_clock_is_left_alone(first_ago_ms: int, row_ago_ms: int) -> None:
     assert judge(NOW_MS - row_ago_ms, NOW_MS - first_ago_ms, NOW_MS - first_ago_ms, None) == Verdict()
-
-
-def test_live_events_do_not_change_the_verdict_on_a_table_from_after_the_history() -> None:
-    events = TimeSpan(NOW_MS - 300 * DAY_MS, NOW_MS + DAY_MS, written_ms=NOW_MS)
-    row_ms = NOW_MS - 290 * DAY_MS
-    assert judge_table(row_ms, events, NOW_MS + HOUR_MS, events_have_timestamp=True).is_loaded_later
-    # These prices begin in a night within the history.
-    assert not judge_table(row_ms, events, row_ms + 8 * HOUR_MS, events_have_timestamp=True).is_loaded_later

@@ -80,6 +80,8 @@ def _explain(
         return cause, "set idle= to more than the longest time for which a partition gets no records"
     if now_ms > task.clock_ms:
         return cause, f"that time is in the future, so correct the clock of its producer, or {more_time}"
+    if task.time.senders_wait and now_ms <= task.time.overdue_ms:
+        return cause, f"if its partition was silent, set a longer idle=. If that is out of order, {more_time}"
     return cause, f"send records in the order of their times, or {more_time}"
 
 

@@ -20,6 +20,7 @@ from redbroker.streams.state.stored_waits import decode_topic_ms, encode_reading
 if TYPE_CHECKING:
     from redbroker.base.types import ConsumerRecord
     from redbroker.streams.plan.waits import Waits
+    from redbroker.streams.run.tasks.held_results import HeldResults
     from redbroker.streams.run.tasks.inputs import Input, Inputs
     from redbroker.streams.state.stream_time import StreamTime
 
@@ -40,7 +41,9 @@ class PartitionWait:
         fields: Mapping[str, bytes],
         clock: Callable[[], int],
         read_to: Callable[[str], int],
+        held_results: HeldResults,
     ) -> None:
+        self._held_results = held_results
         self.waits = waits
         self.overdue = Overdue()
         self.awaited: Partition | None = None
@@ -51,18 +54,21 @@ class PartitionWait:
         self._clock = clock
         self._read_to = read_to
         self._event_inputs = [inputs.by_topic[topic] for topic in waits.inputs]
+        has_senders = any(task_input.source.internal for task_input in self._event_inputs)
+        self.has_several_partitions = has_senders or len(self._event_inputs) > 1
         own_topics = [topic for topic, task_input in inputs.by_topic.items() if not task_input.source.internal]
         self._reported_topics = [topic for topic in own_topics if topic in {*waits.inputs, *waits.followed_topics}]
         self._buffered_ms = dict.fromkeys(self._reported_topics, -1)  # the time of a late record among those that wait
         self._resumed_ms = dict.fromkeys(self._reported_topics, -1)
         self._arrival_clock_ms = dict.fromkeys(self._reported_topics, -math.inf)
+        self._failed_offsets = dict.fromkeys(self._reported_topics, range(0))  # the last ones that have failed in a row
         self._buffering_since_ms = clock()  # when the task last got records while it had none
         if waits.waiting_records != "none":
             inputs.ordered_topics = waits.inputs
             inputs.limit_records = self.limit_records
         if waits.inputs:
             topic_ms = {topic: decode_topic_ms(fields, topic) for topic in own_topics if topic in waits.inputs}
-            has_senders = len(topic_ms) < len(waits.inputs)
+            time.senders_wait = waits.senders_wait
             time.begin_waiting(topic_ms, has_senders=has_senders, has_one_topic=len(own_topics) == 1)
 
     def note_arrival(self, task_input: Input, records: Sequence[ConsumerRecord]) -> None:
@@ -79,12 +85,28 @@ class PartitionWait:
         self._arrival_clock_ms[topic] = clock_ms
         self._buffered_ms[topic] = task_input.get_event_ms(records[-1])
 
+    def note_failure(self, record: ConsumerRecord) -> None:
+        """Note that a record was skipped, or has become a dead letter."""
+        if record.topic in self._reported_topics:
+            failed = self._failed_offsets[record.topic]
+            start = failed.start if failed.stop == record.offset else record.offset
+            self._failed_offsets[record.topic] = range(start, record.offset + 1)
+
     # --- how far the task may go ---------------------------------------------------------------------------------
 
     @property
     def may_follow_clock(self) -> bool:
-        """Whether `idle=` may move the time. While any partition gets records, these say what time it is."""
-        return self.overdue.is_all_silent or not self._event_inputs
+        """Whether `idle=` may move the time. Where partitions meet, all of them must be silent."""
+        return self.overdue.is_all_silent or not self.has_several_partitions
+
+    @property
+    def has_recent_failure(self) -> bool:
+        """Whether a partition still gets records that fail. Its own windows stay open for their corrected copies."""
+        recent_ms = self._clock() - self.waits.follow_after_ms
+        for topic, failed in self._failed_offsets.items():
+            if failed and failed.stop == self._read_to(topic) and self._arrival_clock_ms[topic] > recent_ms:
+                return True
+        return False
 
     def update_complete_ms(self) -> None:
         """Raise the time up to which all events have arrived."""
@@ -107,6 +129,8 @@ class PartitionWait:
         if is_recent and self.waits.waiting_records == "old":
             return math.inf
         passed_ms = min(self._compute_own_passed_ms(), self._time.passed_upstream.records_ms)
+        if is_recent and self.waits.waiting_records == "behind results" and next_ms < self._held_results.next_result_ms:
+            return max(passed_ms, next_ms)  # no further, because this record can set a timer
         return max(passed_ms, self._time.released_ms - 1)
 
     @property
@@ -135,26 +159,29 @@ class PartitionWait:
     def note_first_records(self) -> None:
         """Let the next record of each topic count as read. It can be later than the last one, which usually does."""
         for topic in self._reported_topics:
-            task_input = self._inputs.by_topic[topic]
-            if len(task_input):
-                first_ms = task_input.get_event_ms(task_input.get_first_record())
-                self._buffered_ms[topic] = max(self._buffered_ms[topic], first_ms)
+            self._buffered_ms[topic] = max(self._buffered_ms[topic], self._get_first_ms(topic))
+
+    def _get_first_ms(self, topic: str) -> int:
+        task_input = self._inputs.by_topic[topic]
+        return task_input.get_event_ms(task_input.get_first_record()) if len(task_input) else -1
 
     # --- for other tasks and processes ---------------------------------------------------------------------------
 
-    def take_readings(self) -> dict[str, Reading]:
-        """Look at the waiting records, and return how far the task has read each event topic."""
-        self.note_first_records()
+    def get_readings(self) -> dict[str, Reading]:
+        """Return how far the task has read each event topic."""
         readings = {}
         for topic in self._reported_topics:
             offset = max(self._read_to(topic), self._inputs.by_topic[topic].offset or 0)
-            readings[topic] = Reading(offset, self._get_read_ms(topic), self._resumed_ms[topic])
+            failed = self._failed_offsets[topic]
+            good_end = failed.start if failed.stop == offset else offset
+            time_ms = max(self._get_read_ms(topic), self._get_first_ms(topic))
+            readings[topic] = Reading(offset, time_ms, self._resumed_ms[topic], good_end)
         return readings
 
     def encode_fields(self) -> dict[str, str]:
         """Return the fields that a commit stores in the task's hash."""
         fields = encode_wait(self.awaited) if self.waits.inputs or self.waits.followed_topics else {}
-        for topic, reading in self.take_readings().items():
+        for topic, reading in self.get_readings().items():
             processed_ms = self._time.topic_ms.get(topic, self._time.seen_ms)
             fields |= encode_reading(topic, reading, processed_ms)
         return fields

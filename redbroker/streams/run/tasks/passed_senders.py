@@ -31,8 +31,8 @@ class PassedSenders:
         self._overdue_ms = task.time.overdue_ms
         self._active = task.wait.overdue.active
 
-    def compute(self, survey: Survey) -> Passed:
-        """Return how far the senders of all topics with events are."""
+    def observe(self, survey: Survey) -> Passed:
+        """Move the task's checkpoints, and return how far the senders of all topics with events are."""
         time_ms = math.inf
         records_ms = math.inf
         for source in self._task.subtopology.sources:

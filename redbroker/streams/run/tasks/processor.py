@@ -251,6 +251,7 @@ class Processor:
                 self._blocked_idle.note_success()
             else:
                 await context.dead_letters.report_record(source, record, failure)
+                context.wait.note_failure(record)
                 if self._pipeline.next_due_ms < math.inf:
                     self._blocked_idle.note_failure(source.topic, self._clock(), context.time.seen_ms)
         except Exception:

@@ -226,10 +226,11 @@ class Survey:
             sent_ms = snapshot.sent_ms[topic]
             now_ms = snapshot.now_ms
             result.sent_ms.append(sent_ms)
+            keeps_order = topic in snapshot.delayed and self._timing.is_ordered_topic(topic)
             if now_ms < snapshot.reached_ms:
                 result.waiting.add(partition)
                 # Its records need not wait with it, unless they must stay in order with the results that it holds.
-                if not (topic in snapshot.delayed and self._timing.is_ordered_topic(topic)):
+                if not keeps_order:
                     now_ms = snapshot.reached_ms
                     sent_ms = max(sent_ms, snapshot.progress_ms[topic])
             # A sender that gets no records learns the time of others a bit later. If it has results that are due by
@@ -237,6 +238,7 @@ class Survey:
             # -1.
             due_ms = self._get_due_ms(snapshot, topic)
             has_due_work = now_ms < snapshot.due_ms <= upstream_ms
+            has_due_work |= keeps_order and now_ms < due_ms <= upstream_ms
             must_follow = due_ms <= overdue_ms and self.is_at_end(sender, partition)
             reached = [*snapshot.offsets, now_ms, due_ms]
             targets: list[float] = [*self._list_ends(sender, partition)]

@@ -115,13 +115,13 @@ class SilenceWatch:
             return False
         if task.latest_ms > task.time.complete_ms or _is_far_ahead(task):
             return True
-        return task.idle_deadline_ms <= self._clock() + self.wait_ms
+        return task.wait.has_several_partitions and task.idle_deadline_ms <= self._clock() + self.wait_ms
 
     def _may_follow(self, task: Task) -> bool:
         """Return whether a task holds a result that the other partitions can have made due."""
         if not task.waits.followed_topics or task.waits.follow_after_ms != self.wait_ms:
             return False
-        return task.time.seen_ms < task.next_result_ms <= self._clock()
+        return task.time.seen_ms < task.next_result_ms <= self._clock() and not task.wait.has_recent_failure
 
     def _release(self, task: Task, latest_ms: int, readings: Mapping[Partition, Reading]) -> Partition | None:
         """Let a task go to the overdue time, but not beyond `latest_ms`. Return the partition that it still awaits."""
@@ -155,7 +155,7 @@ class SilenceWatch:
         readings: dict[Partition, Reading] = {}
         for task in tasks:
             if not task.inputs.by_topic.keys().isdisjoint(topics):
-                readings |= {(topic, task.partition): reading for topic, reading in task.wait.take_readings().items()}
+                readings |= {(topic, task.partition): reading for topic, reading in task.wait.get_readings().items()}
         distant = []
         for topic in topics:
             partitions = [(topic, number) for number in range(get_topic(self._engine, topic).partitions)]

@@ -234,7 +234,15 @@ class Task:
 
         inputs = [self._create_input(source, fields, at_end) for source in self.subtopology.sources]
         context.inputs = Inputs(inputs, at_end, context.time, self._clock.now_ms, read_to)
-        context.wait = PartitionWait(self.waits, context.inputs, context.time, fields, self._clock.now_ms, read_to)
+        context.wait = PartitionWait(
+            self.waits,
+            context.inputs,
+            context.time,
+            fields,
+            clock=self._clock.now_ms,
+            read_to=read_to,
+            held_results=pipeline.held_results,
+        )
         topics = context.inputs.by_topic
         leader_epochs = {topic: int(fields.get(f"epoch {topic}", -1)) for topic in topics}
         task_count = max(self._list_partition_counts(topics))
@@ -284,8 +292,9 @@ class Task:
         if any(node.row_serdes for node in self.subtopology.nodes):
             await left_out_rows.load()
             left_out_rows.are_possible = self._failures.continues or left_out_rows.count > 0
-        references = References(self._engine, self.subtopology, self.keys.task, fields)
-        await references.judge_later_tables()
+        references = References(
+            self._engine, self.subtopology, self.partition, self.keys.task, fields, self._clock.now_ms
+        )
         self._state_parts[b"references"] = references
         return OperatorContext(
             engine=self._engine,

@@ -104,7 +104,7 @@ class Upstream:
                     times_ms.append(task.wait.usable_ms)
                 task.ahead.release_until(min(times_ms, default=math.inf))
             for task, latest_ms in latest_ms_by_task.items():
-                passed = passed_by_task[task].compute(survey)
+                passed = passed_by_task[task].observe(survey)
                 if self._update_limit(task, latest_ms, rows_by_task[task], passed, survey, began_ms):
                     task.wake()
             self._warn_of_stuck_tasks(survey)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import time
 from typing import Any
@@ -66,20 +67,24 @@ async def test_describe_names_the_wait_and_the_partition_until_that_has_passed(a
         await until_described(app, "shop-all 40s -")
 
 
-@pytest.mark.parametrize(("partition", "advice"), [(1, "idle="), (0, "grace=")], ids=["silent", "out of order"])
-async def test_a_late_record_gets_the_advice_for_its_cause(
-    app: RedBroker, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, partition: int, advice: str
+@pytest.mark.parametrize("fails", [True, False], ids=["failing", "behind"])
+async def test_a_partition_is_silent_if_all_its_records_fail(
+    app: RedBroker, monkeypatch: pytest.MonkeyPatch, fails: bool
 ) -> None:
-    monkeypatch.setattr(waits, "SHORT_WAIT_MS", 500)
-    counts = count_minutes(app, idle=None)
+    monkeypatch.setattr(waits, "SHORT_WAIT_MS", 4_000)
+    counts: list[int] = []
+    start_ms = 28_000_000 * MINUTE_MS
+    sales = app.stream("sales", partitions=2, timestamp=lambda sale: start_ms + sale["ms"], on_failure="skip")
+    sales.group_by(lambda sale: "all").windowed_by(tumbling("1m")).final().count().peek(counts.append)
     async with app:
         for time_ms in 0, MINUTE_MS:
-            await app.send("sales", 1, partition=0, timestamp_ms=time_ms)
-        await until(lambda: counts)
-        await app.send("sales", 1, partition=partition, timestamp_ms=1)
-        await until(lambda: any("too late" in message for message in caplog.messages))
-    [warning] = [message for message in caplog.messages if "too late" in message]
-    assert advice in warning
+            await app.send("sales", {"ms": time_ms}, partition=0)
+        for _ in range(150 if fails else 30):
+            await app.send("sales", {} if fails else {"ms": 0}, partition=1)
+            await asyncio.sleep(0.2)
+            if counts:
+                break
+    assert counts == ([1] if fails else [])
 
 
 def watch_users(app: RedBroker) -> list[str]:
@@ -135,3 +140,39 @@ async def test_a_change_of_a_table_closes_no_window_and_a_newer_row_is_still_cou
         await until(lambda: counts)
         assert counts == [2]
         await until(lambda: count_events(app, "priced", "late") == 1)
+
+
+async def test_a_live_record_waits_only_for_a_timer_that_it_would_pass_on_its_way(app: RedBroker) -> None:
+    def on_click(user: str, ctx: Any) -> None:
+        ctx.forward(user)
+        ctx.set_timer(ctx.timestamp_ms + 1_000)
+
+    events: list[str] = []
+    users = app.stream("clicks", partitions=2).group_by(lambda user: user, name="users")
+    changes = users.process(on_click, on_timer=lambda user, ctx: ctx.forward(f"{user} left"), idle="1m")
+    changes.group_by(lambda change: "all").process(lambda change, ctx: events.append(change))
+    async with app:
+        start_ms = round(time.time() * 1000) - 3_000
+        await app.send("clicks", "ann", partition=0, timestamp_ms=start_ms)
+        await until(lambda: events)
+        for user in "k2", "k3":  # one of them shares its task with the timer
+            await app.send("clicks", user, partition=0, timestamp_ms=start_ms + 2_000)
+        await asyncio.sleep(2)
+        assert events == ["ann"]
+        await app.send("clicks", "eve", partition=1, timestamp_ms=start_ms + 2_000)
+        await until(lambda: len(events) == 5)
+        assert events[:2] == ["ann", "ann left"]
+
+
+async def test_idle_closes_the_window_of_a_key_while_another_partition_is_behind(app: RedBroker) -> None:
+    keys: list[str] = []
+    seconds = app.stream("sales", partitions=2).group_by_key().windowed_by(tumbling("1s"), idle="2s")
+    seconds.final().count().peek(lambda window, count: keys.append(window.key))
+
+    async def is_closed_after_an_old_record() -> bool:
+        await app.send("sales", 1, key="k3", timestamp_ms=0)
+        return "k2" in keys
+
+    async with app:
+        await app.send("sales", 1, key="k2")
+        await until(is_closed_after_an_old_record)
