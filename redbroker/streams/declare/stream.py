@@ -982,7 +982,8 @@ class Grouped(Flow[K, V]):
         if the name is taken.
 
         def restart_timer(heartbeat, ctx):
-            ctx.set_timer(ctx.timestamp_ms + 60_000)
+            ctx.state = max(ctx.state or 0, ctx.timestamp_ms)  # a delayed heartbeat must not set the timer back
+            ctx.set_timer(ctx.state + 60_000)
         silent = heartbeats.group_by_key().process(restart_timer, on_timer=lambda device, ctx: ctx.forward("silent"))
         """
         label = store or self._app.topology.new_name("process")
