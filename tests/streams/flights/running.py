@@ -9,12 +9,14 @@ import time
 from datetime import datetime
 from operator import itemgetter
 from typing import NamedTuple
+from unittest import mock
 
 from redbroker import RedBroker, Table
 from redbroker.admin.reports.applications import load_application
 from redbroker.admin.reports.streams import ApplicationSnapshot, snapshot
 from redbroker.app.testing.app_test import AppTest
 from redbroker.engine.log.log import Read
+from redbroker.streams.plan import waits
 from redbroker.wire import record_set
 from redbroker.wire.records import iter_records
 from tests.streams.flights.data import HOUR_MS, REFERENCE_TOPICS, Record
@@ -171,7 +173,8 @@ def run_on_server(program: Program, feed: Feed) -> Outcome:
     """Run a program with a backlog, on a new server."""
     assert feed.pace == "backlog", "a live feed would take days"
     trial = Trial(program, feed, time.time_ns() // 1_000_000)
-    with Server() as server:
+    # The last results of a silent partition would take 15 real minutes. The runs in memory wait that long.
+    with Server() as server, mock.patch.object(waits, "LONG_WAIT_MS", waits.SHORT_WAIT_MS):
         return Outcome(trial.expected, asyncio.run(run_backlog(trial, server.url)))
 
 

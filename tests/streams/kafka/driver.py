@@ -114,4 +114,4 @@ class Driver:
         self, topic: str, key: bytes | None, value: bytes | None, time_ms: int, headers: Any = ()
     ) -> ConsumerRecord:
         self._offset += 1
-        return ConsumerRecord(topic, 0, self._offset, time_ms, key, value, headers, 0)
+        return ConsumerRecord(topic, 0, self._offset, time_ms, key, value, headers)  # no log has it, so it has no epoch
