@@ -58,7 +58,7 @@ class PartitionWait:
         self.has_several_partitions = has_senders or len(self._event_inputs) > 1
         own_topics = [topic for topic, task_input in inputs.by_topic.items() if not task_input.source.internal]
         self._reported_topics = [topic for topic in own_topics if topic in {*waits.inputs, *waits.followed_topics}]
-        self._buffered_ms = dict.fromkeys(self._reported_topics, -1)  # the time of a late record among those that wait
+        self._buffered_ms = dict.fromkeys(self._reported_topics, -1)  # about the largest time of the records that wait
         self._resumed_ms = dict.fromkeys(self._reported_topics, -1)
         self._arrival_clock_ms = dict.fromkeys(self._reported_topics, -math.inf)
         self._failed_offsets = dict.fromkeys(self._reported_topics, range(0))  # the last ones that have failed in a row

@@ -28,7 +28,7 @@ def test_the_versions_of_a_row_are_stored_as_before() -> None:
 
 def new_history() -> tuple[Store, History]:
     store = Store(mock.Mock(written=None), b"store", is_new=True)
-    return store, History(store, 3_600_000, mock.Mock(limit_ms=math.inf))
+    return store, History(store, 3_600_000, mock.Mock(limit_ms=math.inf, complete_ms=math.inf))
 
 
 async def test_a_batch_that_fails_changes_no_version() -> None:
