@@ -37,6 +37,7 @@ MAPS = {
             "skipped",
             "originals",
             "starts",
+            "loaded",
             "tags",
             "target",
             "topics",
