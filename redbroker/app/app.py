@@ -45,6 +45,7 @@ from redbroker.base.late_module import LateModule
 from redbroker.client.connection import Connection, configure_client
 from redbroker.client.types import Sent
 from redbroker.engine.metadata.topic import check_topic_argument
+from redbroker.jobs.option_levels import ResolvedOptions, check_level, resolve_declaration
 from redbroker.jobs.records import list_priority_topics
 from redbroker.settings.config import SettingsError
 
@@ -250,6 +251,11 @@ class RedBroker(StreamSources, EarlierAttributes):
         max_running: int | None = None,
         max_running_per_key: int | None = None,
         on_failure: OnFailure | None = None,
+        timeout_s: Duration | None = None,
+        soft_timeout_s: Duration | None = None,
+        own_process: bool = False,
+        result: bool | Duration = False,
+        expires: Duration | None = None,
     ) -> Queue[V]:
         """Declare a job queue, and return it. Its jobs are records of a topic with this name.
 
@@ -280,6 +286,9 @@ class RedBroker(StreamSources, EarlierAttributes):
                      together. Each job then needs a key
         on_failure   is called as `on_failure(job, arguments, error)` when a job has failed for good, unless its
                      function has an `on_failure` of its own
+        timeout_s, soft_timeout_s, own_process  the defaults for its functions or its worker: see `Queue.worker`. Async
+                     functions inherit only `timeout_s`, and stay in the event loop
+        result, expires  the defaults for the jobs that this process sends: see `Queue.send`
 
         The app creates the topics at the start. Raises ValueError if the name is already declared as a topic or a
         queue, `KafkaError` if it or `dlq` is no valid topic name, and ValueError or TypeError for other arguments.
@@ -288,6 +297,9 @@ class RedBroker(StreamSources, EarlierAttributes):
         check_topic_argument("name", name)
         lock_ms = to_ms("lock", lock, min_ms=LOCK_MS_MIN)
         keep_ms = to_ms("keep", keep)
+        level = check_level(
+            timeout_s=timeout_s, soft_timeout_s=soft_timeout_s, own_process=own_process, result=result, expires=expires
+        )
         topic_names = list_priority_topics(name) if priorities else [name]
         topics: dict[str, TypedTopic[bytes, Any]] = {}  # one for each priority
         for topic_name in topic_names:
@@ -309,6 +321,7 @@ class RedBroker(StreamSources, EarlierAttributes):
             value_type=value,
             on_failure=on_failure,
             limit=parse_limit(rate, max_running, max_running_per_key),
+            defaults=resolve_declaration(f"A synchronous function of queue {name!r}", level, ResolvedOptions()),
         )
         queue = Queue[V](self._sender, options, concurrency, drain_s)
         for topic in topics.values():

@@ -17,12 +17,11 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from redbroker.app.app import RedBroker
-from redbroker.app.jobs.checked_options import parse_result_keep_ms
 from redbroker.app.jobs.job import PROGRESS_BYTES_MAX, Job, TryAgain
 from redbroker.app.jobs.job_results import encode_result
 from redbroker.app.jobs.sent_job import JobStatus
 from redbroker.app.jobs.signature import Signature
-from redbroker.app.jobs.worker import Target
+from redbroker.app.jobs.worker import declare_target
 from redbroker.app.outbox.outbox import Outbox
 from redbroker.app.retries import Retry
 from redbroker.base.error_text import format_traceback
@@ -42,10 +41,22 @@ from redbroker.django_tasks.framework import (
 )
 from redbroker.django_tasks.results import build_task_result
 from redbroker.engine.storage_url import is_kafka
+from redbroker.jobs.option_levels import parse_result_keep_ms
 from redbroker.jobs.records import Priority
 from redbroker.settings.config import SettingsError
 
-QUEUE_OPTION_NAMES = ("concurrency", "drain_s", "lock", "retry", "keep", "partitions")
+QUEUE_OPTION_NAMES = (
+    "concurrency",
+    "drain_s",
+    "lock",
+    "retry",
+    "keep",
+    "partitions",
+    "result",
+    "timeout_s",
+    "soft_timeout_s",
+    "own_process",
+)
 DEFAULTS = {"result": "1d", "retry": Retry(on=()), "delivery_timeout_ms": 5_000, "max_block_ms": 2_000}
 """As in Django, an exception is final. A web request waits for each send."""
 TRACEBACK_BYTES_MAX = 10_000
@@ -79,9 +90,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
             worker = queue._functions_worker
             for path in TASKS.keys() - worker.targets.keys():
                 run = partial(self._run_task, TASKS[path], queue.name)
-                worker.targets[path] = Target(
-                    run, queue.options.retry, timeout_s=None, signature=Signature(run, path), has_result=True
-                )
+                worker.targets[path] = declare_target(run, queue.options, level={}, signature=Signature(run, path))
             queue.workers[:] = [worker]
         return self._app
 
@@ -140,7 +149,6 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
             self._app.queues[task.queue_name],
             value,
             at=None if due_at is None else due_at.astimezone(),
-            result=(DEFAULTS | self.options)["result"],
             priority=_to_queue_priority(task.priority),
         )
         status = JobStatus(job_id, task.queue_name, task.module_path, "waiting")
@@ -180,7 +188,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
         try:
             if not self.queues:
                 raise ValueError("QUEUES is empty, so no process would know what to run. Fix: list all queues.")
-            parse_result_keep_ms(options.pop("result"))  # raises if it is a wrong duration
+            parse_result_keep_ms(queue_options["result"])  # unlike a queue, the backend rejects False
             options.setdefault("service_name", "django-tasks")  # this module would be the default
             app = RedBroker(**options)
             for name in sorted(self.queues):
@@ -197,7 +205,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[name-defined,misc]
     def _run_task(self, task: Any, queue: str, job: Job, **call: Any) -> str:
         """Run one attempt at a task, send Django's signals for its start and end, and return its value as JSON.
 
-        This runs in a thread. The times, the process and the exception of the attempt are stored as the job's progress.
+        It runs in a thread or a child. The times, the process and the exception are stored as the job's progress.
         """
         attempt: dict[str, Any] = {"started_at": now().isoformat(), "worker": f"{socket.gethostname()}:{os.getpid()}"}
 

@@ -49,11 +49,11 @@ def parse_expiry(expires: Duration | datetime) -> Expiry:
 
 
 def check_expiry_duration(expires: Duration | datetime | None) -> None:
-    """Raise ValueError unless `expires=` of a function or a schedule is a duration or None."""
+    """Raise ValueError unless `expires=` of a queue, a function or a schedule is a duration or None."""
     if expires is not None and parse_expiry(expires).at_ms:
         raise ValueError(
-            "expires= of a function or a schedule cannot be a datetime, because all later jobs would be dropped. Fix:"
-            ' pass a duration, such as expires="10m".'
+            "expires= of a queue, a function or a schedule cannot be a datetime, because all later jobs would be"
+            ' dropped. Fix: pass a duration, such as expires="10m".'
         )
 
 

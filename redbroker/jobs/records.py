@@ -25,6 +25,7 @@ EXPIRES_HEADER = "rb-expires"
 SENT_HEADER = "rb-sent"
 """When a job was sent, in ms since 1970, if it enters its queue later. Its timestamp is the time when it is due."""
 SET_HEADER = "rb-job-set"
+TIME_LIMITS_HEADER = "rb-time-limits"
 RESERVED_HEADERS = (
     SET_HEADER,
     ID_HEADER,
@@ -33,6 +34,7 @@ RESERVED_HEADERS = (
     EXPIRES_HEADER,
     SENT_HEADER,
     UNIQUE_UNTIL_HEADER,
+    TIME_LIMITS_HEADER,
 )
 GENERATED_ID = re.compile(f"[0-9a-f]{{{ID_CHARACTERS}}}")
 """The form of the ids that the SDK generates."""

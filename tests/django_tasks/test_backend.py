@@ -44,3 +44,12 @@ def test_with_redbroker_run(valkey: Server, options: str, case: str) -> None:
 def test_a_missing_backend_is_explained(settings: str, fix: str, capfd: pytest.CaptureFixture[str]) -> None:
     assert start("redbroker run redbroker.django_tasks:at_once", settings=settings).wait(100) == 1
     assert f"Fix: {fix}" in (error := capfd.readouterr().err) and "Traceback" not in error
+
+
+@pytest.mark.long
+def test_with_time_limits(valkey: Server) -> None:
+    with start("redbroker run redbroker.django_tasks:default", valkey.url, "project.limit_settings") as service:
+        try:
+            assert start("django test project.cases.WithLimits", valkey.url, "project.limit_settings").wait(100) == 0
+        finally:
+            service.terminate()

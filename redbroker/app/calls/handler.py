@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import inspect
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -140,6 +141,13 @@ class Handler:
         """Returns the block around a synchronous function that enforces its `soft_timeout_s`."""
         self.timeout_fix: str | None = HANDLER_FIX
         """The advice for a call that still runs in its thread after `timeout_s`. With None, that is not reported."""
+
+    def copy_with_timeout(self, timeout_s: float | None) -> Handler:
+        """Return a handler that differs only in its time limit. It shares the threads and the running calls."""
+        handler = copy.copy(self)
+        handler._timeout_s = timeout_s
+        handler._is_bare = not (timeout_s or self._loop_hooks)
+        return handler
 
     def can_stop(self, task: asyncio.Task[Any]) -> bool:
         """Return whether cancelling `task` would stop the call of the function that it runs now.

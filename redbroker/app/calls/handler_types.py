@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Concatenate, Generic, Never, Protocol, TypeAlias, TypeVar, overload
 
 from redbroker.base.durations import Duration
+from redbroker.jobs.option_levels import INHERITED, Inherited
 
 V = TypeVar("V")
 C = TypeVar("C")
@@ -97,11 +98,11 @@ class UnchangedWorker(Generic[V, C]):
         /,
         *,
         concurrency: int = ...,
-        timeout_s: Duration | None = None,
+        timeout_s: Duration | Inherited | None = INHERITED,
         drain_s: Duration = ...,
-        own_process: bool = False,
+        own_process: bool | Inherited = INHERITED,
         on_failure: Callable[[C, Any, Exception], object] | None = None,
-        soft_timeout_s: Duration | None = None,
+        soft_timeout_s: Duration | Inherited | None = INHERITED,
     ) -> Decorator[V, C]: ...
     def __call__(self, *function: Any, **arguments: Any) -> Any: ...
 

@@ -8,12 +8,10 @@ import threading
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
-from redbroker.base.durations import Duration, to_seconds
-
 if TYPE_CHECKING:
     from redbroker.client.clock import Clock
 
-__all__ = ["SoftTimeout", "limit_test_thread", "parse_soft_timeout_s"]
+__all__ = ["SoftTimeout", "limit_test_thread"]
 
 
 class SoftTimeout(Exception):
@@ -30,11 +28,6 @@ class SoftTimeout(Exception):
 
     def __init__(self, message: str = "The function took longer than soft_timeout_s.") -> None:
         super().__init__(message)
-
-
-def parse_soft_timeout_s(soft_timeout_s: Duration | None) -> float | None:
-    """Convert the option to seconds, which must be more than 0. None means no limit."""
-    return None if soft_timeout_s is None else to_seconds("soft_timeout_s", soft_timeout_s, above_zero=True)
 
 
 @contextlib.contextmanager

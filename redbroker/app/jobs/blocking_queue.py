@@ -36,6 +36,8 @@ class SendOptions(TypedDict, total=False):
     every: Duration | None
     tz: str
     skip_if_busy: bool
+    timeout_s: Duration | None
+    soft_timeout_s: Duration | None
 
 
 class AsyncQueue(Protocol[V_contra]):

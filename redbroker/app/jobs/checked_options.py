@@ -10,11 +10,25 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from redbroker.base.durations import Duration, to_ms
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
-from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.batches import HEADERS_MAX
 from redbroker.jobs.expiry import Expiry, parse_expiry
+from redbroker.jobs.option_levels import (
+    INHERITED,
+    Inherited,
+    add_time_limits,
+    check_level,
+    encode_time_limits,
+    parse_result_keep_ms,
+)
 from redbroker.jobs.option_rules import check_unique, check_unique_until, find_unique_key_error, find_worker_error
-from redbroker.jobs.records import GENERATED_ID, ID_HEADER, RESERVED_HEADERS, RESULT_HEADER, SENT_HEADER
+from redbroker.jobs.records import (
+    GENERATED_ID,
+    ID_HEADER,
+    RESERVED_HEADERS,
+    RESULT_HEADER,
+    SENT_HEADER,
+    TIME_LIMITS_HEADER,
+)
 from redbroker.jobs.timetable import list_timetable_warnings
 
 if TYPE_CHECKING:
@@ -55,6 +69,7 @@ class CheckedOptions(NamedTuple):
     headers   those of the user, as pairs
     unique    empty if the job has no unique key
     keep_ms   for how long its result is kept; 0 without `result=`
+    time_limits  the value of their header; empty if the send gives none
     """
 
     topic: str
@@ -64,6 +79,7 @@ class CheckedOptions(NamedTuple):
     unique: str
     keep_ms: int
     expiry: Expiry | None
+    time_limits: str
 
 
 def check_job_options(
@@ -73,13 +89,15 @@ def check_job_options(
     headers: Any = (),
     delay: Duration | None = None,
     at: datetime | None = None,
-    expires: Duration | datetime | None = None,
+    expires: Duration | datetime | Inherited | None = INHERITED,
     unique: str | None = None,
     unique_until: UniqueUntil = "end",
     priority: Priority = "normal",
-    result: bool | Duration = False,
+    result: bool | Duration | Inherited = INHERITED,
+    timeout_s: Duration | Inherited | None = INHERITED,
+    soft_timeout_s: Duration | Inherited | None = INHERITED,
 ) -> CheckedOptions:
-    """Check and convert the options of `Queue.send`. Raises ValueError if one is wrong.
+    """Check and convert the options of `Queue.send`, with the defaults of the queue. Raises ValueError if one is wrong.
 
     The types of key and headers are checked later, when the record is encoded.
     """
@@ -90,18 +108,16 @@ def check_job_options(
         check_unique_until(unique_until, unique)
     user_headers = check_user_headers(headers) if headers else ()
     start = _parse_start_time(delay, at)
+    if result is INHERITED:
+        result = queue.defaults.result
+    if expires is INHERITED:
+        expires = queue.defaults.expires
+    time_limits = ""
+    if timeout_s is not INHERITED or soft_timeout_s is not INHERITED:
+        time_limits = encode_time_limits(check_level(timeout_s=timeout_s, soft_timeout_s=soft_timeout_s))
     keep_ms = parse_result_keep_ms(result) if result else 0
     expiry = None if expires is None else parse_expiry(expires)
-    return CheckedOptions(topic, key, user_headers, start, unique or "", keep_ms, expiry)
-
-
-def parse_result_keep_ms(result: bool | Duration) -> int:
-    """Convert the argument `result=` to the milliseconds for which the job's result is kept.
-
-    `True` selects the default, `TTL_MS`. So does the number 1, which equals `True`, for compatibility with earlier
-    versions. Raises ValueError for a wrong duration.
-    """
-    return TTL_MS if result == 1 else to_ms("result", result, min_ms=1_000)
+    return CheckedOptions(topic, key, user_headers, start, unique or "", keep_ms, expiry, time_limits)
 
 
 def build_time_headers(options: CheckedOptions, now_ms: int) -> list[tuple[str, str]]:
@@ -185,14 +201,21 @@ def check_user_headers(headers: Any) -> Any:
             f"The header {name} is reserved for the job itself, so job.headers does not have it. Fix: give yours"
             " another name."
         )
+    if TIME_LIMITS_HEADER in names:  # they are those of another job
+        return tuple(pair for pair in pairs if not _is_reserved(pair) or pair[0] != TIME_LIMITS_HEADER)
     return pairs
 
 
-def join_headers(user_headers: Any, job_headers: Iterable[tuple[str, str]]) -> list[Any]:
+def join_headers(options: CheckedOptions, job_headers: list[tuple[str, str]]) -> list[Any]:
     """Return all headers of a job. The user's with a reserved name come last, because the first of a name counts.
 
-    Raises TypeError if `user_headers` cannot be iterated.
+    Raises TypeError if the user's headers cannot be iterated.
     """
+    if options.time_limits:
+        job_headers = add_time_limits(job_headers, options.time_limits)
+    user_headers = options.headers
+    if not user_headers:
+        return job_headers
     if not isinstance(user_headers, Iterable):
         raise TypeError(f"headers = {user_headers!r} is wrong: expected a dict, or pairs of a name and a value.")
     ordinary_headers = [pair for pair in user_headers if not _is_reserved(pair)]

@@ -6,17 +6,16 @@ import re
 from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload
 
-from redbroker.app.calls.soft_timeout import parse_soft_timeout_s
-from redbroker.app.jobs.checked_options import parse_result_keep_ms, warn_of_timetable
+from redbroker.app.jobs.checked_options import warn_of_timetable
 from redbroker.app.jobs.function import FunctionQueue, JobFunction
 from redbroker.app.jobs.job import Job, OnFailure
 from redbroker.app.jobs.limits.job_keys import KeyTemplate
 from redbroker.app.jobs.limits.parsing import parse_limit
 from redbroker.app.jobs.schedule_log import DEFAULT_ZONE
 from redbroker.app.jobs.signature import Signature
-from redbroker.app.jobs.worker import Target
-from redbroker.base.durations import Duration, parse_time_limit_s
-from redbroker.jobs.expiry import check_expiry_duration
+from redbroker.app.jobs.worker import Target, declare_target
+from redbroker.base.durations import Duration
+from redbroker.jobs.option_levels import INHERITED, Inherited, check_level
 from redbroker.jobs.option_rules import check_skip_if_busy
 
 if TYPE_CHECKING:
@@ -44,7 +43,7 @@ class DeclaringQueue(FunctionQueue, Protocol):
         unique: str,
         tz: str,
         priority: Priority,
-        expires: Duration | None,
+        expires: Duration | Inherited | None,
         skip_if_busy: bool,
     ) -> None: ...
 
@@ -116,16 +115,16 @@ class FunctionDeclaration:
         *,
         name: str | None = None,
         retry: Retry | None = None,
-        timeout_s: Duration | None = None,
+        timeout_s: Duration | Inherited | None = INHERITED,
         priority: Priority = "normal",
-        result: bool | Duration = False,
-        expires: Duration | None = None,
+        result: bool | Duration | Inherited = INHERITED,
+        expires: Duration | Inherited | None = INHERITED,
         every: Duration | None = None,
         tz: str = DEFAULT_ZONE,
         skip_if_busy: bool = False,
-        own_process: bool = False,
+        own_process: bool | Inherited = INHERITED,
         on_failure: OnFailure | None = None,
-        soft_timeout_s: Duration | None = None,
+        soft_timeout_s: Duration | Inherited | None = INHERITED,
         supplied: Collection[str] = (),
         rate: str | None = None,
         max_running: int | None = None,
@@ -139,16 +138,16 @@ class FunctionDeclaration:
         *,
         name: str | None = None,
         retry: Retry | None = None,
-        timeout_s: Duration | None = None,
+        timeout_s: Duration | Inherited | None = INHERITED,
         priority: Priority = "normal",
-        result: bool | Duration = False,
-        expires: Duration | None = None,
+        result: bool | Duration | Inherited = INHERITED,
+        expires: Duration | Inherited | None = INHERITED,
         every: Duration | None = None,
         tz: str = DEFAULT_ZONE,
         skip_if_busy: bool = False,
-        own_process: bool = False,
+        own_process: bool | Inherited = INHERITED,
         on_failure: OnFailure | None = None,
-        soft_timeout_s: Duration | None = None,
+        soft_timeout_s: Duration | Inherited | None = INHERITED,
         supplied: Collection[str] = (),
         rate: str | None = None,
         max_running: int | None = None,
@@ -188,6 +187,8 @@ class FunctionDeclaration:
         key          the default key of its jobs, with arguments in braces as for `str.format`: "document-{document_id}"
                      or "{order.customer}". `options(key=…)` replaces it, and is not formatted
 
+        An `INHERITED` option is that of the queue. None or False switches it off.
+
         Raises TypeError if the function cannot be called with arguments from JSON. Raises ValueError if an option is
         wrong, if the name is taken, or if the queue has `value=` or a worker. Raises RuntimeError if the app is
         running.
@@ -197,13 +198,12 @@ class FunctionDeclaration:
         if skip_if_busy:
             check_skip_if_busy(every)
         limit = parse_limit(rate, max_running, max_running_per_key)
-        options: dict[str, Any] = {} if priority == "normal" else {"priority": priority}
-        if result:
-            parse_result_keep_ms(result)  # raises if it is a wrong duration
-            options["result"] = result
-        if expires is not None:
-            check_expiry_duration(expires)
-            options["expires"] = expires
+        level = check_level(
+            timeout_s=timeout_s, soft_timeout_s=soft_timeout_s, own_process=own_process, result=result, expires=expires
+        )
+        options = {option: level[option] for option in ("result", "expires") if option in level}
+        if priority != "normal":
+            options["priority"] = priority
 
         def declare(function: Callable[..., Any]) -> JobFunction[..., Any, Any]:
             if not callable(function):
@@ -218,21 +218,18 @@ class FunctionDeclaration:
             if isinstance(function, JobFunction):  # another queue has declared it
                 supplied_names = supplied or function.signature.supplied
                 # A child process runs an async function only behind a synchronous wrapper, such as a `JobFunction`.
-                if function.signature.needs_job or not own_process:
+                if function.signature.needs_job or own_process is not True:
                     called = function._function
                 function = function._function
             signature = Signature(function, function_name, supplied_names)
             scheduled_value = None if every is None else signature.encode((), {})
-            function_retry = queue.options.retry if retry is None else retry
-            target = Target(
+            target = declare_target(
                 called,
-                retry=function_retry,
-                timeout_s=parse_time_limit_s(timeout_s),
+                queue.options,
+                level,
+                retry=retry,
+                on_failure=on_failure,
                 signature=signature,
-                own_process=own_process,
-                on_failure=queue.options.on_failure if on_failure is None else on_failure,
-                soft_timeout_s=parse_soft_timeout_s(soft_timeout_s),
-                has_result=bool(result),
                 limit=limit,
                 key=None if key is None else KeyTemplate(key, signature),
             )

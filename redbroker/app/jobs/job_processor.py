@@ -46,10 +46,12 @@ from redbroker.client.errors import BrokenBatchError
 from redbroker.client.tracing import record_error
 from redbroker.engine.shares.results import UNFINISHED_MS
 from redbroker.jobs.expiry import EXPIRED_RESULT, read_expiry_ms
+from redbroker.jobs.option_levels import ResolvedOptions, read_time_limits
 from redbroker.jobs.records import (
     EXPIRES_HEADER,
     RESULT_HEADER,
     SET_HEADER,
+    TIME_LIMITS_HEADER,
     parse_function_name,
     read_job_id,
     to_state_id,
@@ -108,6 +110,7 @@ class Callee:
 
     name: str
     handler: Handler
+    options: ResolvedOptions
     retry: Retry
     signature: Signature | None
     encode_result: Callable[[Any], bytes]
@@ -141,11 +144,9 @@ class JobProcessor:
         self._callees = dict[str, Callee]()
         for name, target in worker.targets.items():
             in_child = processes.functions.get((queue.name, name))
-            handler = chain.create_handler(target.function, target.timeout_s, Job, target.signature, in_child)
+            handler = chain.create_handler(target.function, target.options.timeout_s, Job, target.signature, in_child)
             handler.timeout_fix = None if target.own_process else JOB_FIX
-            if target.soft_timeout_s is not None and in_child is None:  # in a test, a thread replaces the child
-                loop = asyncio.get_running_loop()
-                handler.soft_limit = functools.partial(limit_test_thread, target.soft_timeout_s, sender.clock, loop)
+            self._set_soft_limit_for_tests(handler, target.options)
             encode: Callable[[Any], bytes]
             if in_child:
                 encode = bytes  # the child has encoded the result
@@ -154,6 +155,7 @@ class JobProcessor:
             self._callees[name] = Callee(
                 name=name,
                 handler=handler,
+                options=target.options,
                 retry=target.retry,
                 signature=target.signature,
                 encode_result=encode,
@@ -255,7 +257,7 @@ class JobProcessor:
             error.__traceback__ = None  # it contains none of the user's code
             await self._handle_undecodable(job, attempt, error)
             return
-        handler = callee.handler
+        handler = self._apply_time_limits(callee, record) if TIME_LIMITS_HEADER in header_names else callee.handler
         handler.check_threads()
         is_in_set = attempt is not None and SET_HEADER in header_names
         if is_in_set and not await self._admit_member(job, attempt, callee.retry):
@@ -400,6 +402,28 @@ class JobProcessor:
             callee.name or "its worker",
             reason,
         )
+
+    def _apply_time_limits(self, callee: Callee, record: ConsumerRecord) -> Handler:
+        """Return the handler for a job that was sent with time limits. Log a warning if its soft one needs a child."""
+        level = read_time_limits(record.headers)
+        options = callee.options.override(level)
+        if level.get("soft_timeout_s") and not options.own_process:
+            self._reminders.warn(
+                "Queue %s: soft_timeout_s of a job has no effect, because %s has no child process. Fix: send it with"
+                " timeout_s, or declare a synchronous function with own_process=True.",
+                self._queue.name,
+                callee.name or "its worker",
+            )
+        handler = callee.handler.copy_with_timeout(options.timeout_s)
+        self._set_soft_limit_for_tests(handler, options)
+        return handler
+
+    def _set_soft_limit_for_tests(self, handler: Handler, options: ResolvedOptions) -> None:
+        """Set the soft limit of the thread that replaces a child in `app.test()`. A real child sets its own."""
+        handler.soft_limit = None
+        if seconds := options.usable_soft_timeout_s:
+            loop = asyncio.get_running_loop()
+            handler.soft_limit = functools.partial(limit_test_thread, seconds, self._sender.clock, loop)
 
     def _decode(self, record: ConsumerRecord) -> tuple[Callee, Any]:
         """Return the function of a job, and its value or its arguments.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from redbroker.app.retries import Retry, check_job_retry
@@ -12,6 +12,7 @@ from redbroker.engine.metadata.configs import DLQ, default_dlq_name
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.engine.shares.limits import NO_LIMIT, Limit
 from redbroker.engine.shares.shares import ShareLimits
+from redbroker.jobs.option_levels import ResolvedOptions
 from redbroker.jobs.records import PRIORITIES, Priority
 
 
@@ -34,6 +35,7 @@ class QueueOptions:
     levels  the topics of all priorities, the highest first; only `topic` without priorities
     dlq     the name of the dead-letter topic, or None
     limit   its `rate` and `max_running`
+    defaults  the options that its functions and jobs inherit
     """
 
     topic: DeclaredTopic
@@ -46,6 +48,7 @@ class QueueOptions:
     limit: Limit = NO_LIMIT
     on_failure: Callable[..., object] | None = None
     has_explicit_lock: bool = False
+    defaults: ResolvedOptions = field(default_factory=ResolvedOptions)
 
     def __post_init__(self) -> None:
         check_job_retry(self.retry)

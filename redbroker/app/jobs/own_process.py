@@ -25,6 +25,7 @@ from redbroker.app.calls.processes.variables import Variables
 from redbroker.app.jobs.job import Job
 from redbroker.app.jobs.job_results import encode_result, find_result_type
 from redbroker.app.jobs.sets.job_set import find_set_of_job
+from redbroker.jobs.option_levels import read_time_limits
 from redbroker.jobs.records import wants_result
 
 if TYPE_CHECKING:
@@ -63,9 +64,7 @@ class ChildFunction:
         self._attempts_max = target.retry.attempts
         self._signature = target.signature
         self._handler = Handler(target.function, kind=Job, signature=target.signature, hooks=hooks)
-        if target.soft_timeout_s is not None:
-            self._handler.soft_limit = functools.partial(limit_child_call, target.soft_timeout_s)
-        self._has_time_limit = bool(target.timeout_s or target.soft_timeout_s)
+        self._options = target.options
         self._result_type = find_result_type(target.function)
 
     def __call__(
@@ -79,7 +78,10 @@ class ChildFunction:
         signature = self._signature
         value = self._queue.topic.decode(record).value if signature is None else signature.decode(record.value)
         job.followed = ChildAttempt(report_progress) if wants_result(record) else None
-        with track_child_sends(job, has_time_limit=self._has_time_limit):
+        options = self._options.override(read_time_limits(record.headers))
+        soft_timeout_s = options.usable_soft_timeout_s
+        self._handler.soft_limit = functools.partial(limit_child_call, soft_timeout_s) if soft_timeout_s else None
+        with track_child_sends(job, has_time_limit=bool(options.timeout_s or soft_timeout_s)):
             result = self._handler.call_in_this_thread(value, job)
         return encode_result(result, self._result_type) if wants_result(record) else b""
 

@@ -84,7 +84,7 @@ async def prepare_kafka_group(
         targets += worker.targets.values()
     if has_schedules:
         raise build_unsupported_error(queue.name, "schedules (every=)")
-    if any(target.has_result for target in targets):
+    if any(target.options.result for target in targets):
         raise build_unsupported_error(queue.name, "functions with result=")
     if queue.limit.per_key_max or any(target.limit.per_key_max for target in targets):
         raise build_unsupported_error(queue.name, KEY_LIMIT_OPTION)

@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Any, Generic, Protocol, cast
 
 from typing_extensions import TypeVar
 
-from redbroker.app.calls.soft_timeout import parse_soft_timeout_s
 from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.blocking_queue import BlockingQueue
 from redbroker.app.jobs.checked_options import (
@@ -48,11 +47,11 @@ from redbroker.app.jobs.sent_job import SentJob
 from redbroker.app.jobs.signature import UnknownCall
 from redbroker.app.jobs.stores import has_only_kafka_apis, uses_workers
 from redbroker.app.jobs.waiting_jobs import WaitingJobs
-from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker
+from redbroker.app.jobs.worker import CONCURRENCY, DRAIN_S, ONLY, Target, Worker, declare_target
 from redbroker.app.sending.delayed_job import DelayedJob
 from redbroker.app.sending.handler_call import CURRENT_CALL, runs_in_app_loop
 from redbroker.base.command_lines import format_command
-from redbroker.base.durations import Duration, parse_time_limit_s, to_seconds
+from redbroker.base.durations import Duration, to_seconds
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.late_module import LateModule
@@ -62,6 +61,7 @@ from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.changes import STORE_TIMEOUT_S
 from redbroker.jobs.expiry import check_expiry_duration
+from redbroker.jobs.option_levels import INHERITED, Inherited, check_level
 from redbroker.jobs.option_rules import check_schedule_name, check_skip_if_busy, check_unique
 from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import (
@@ -164,11 +164,11 @@ class Queue(Generic[V]):
         /,
         *,
         concurrency: int = CONCURRENCY,
-        timeout_s: Duration | None = None,
+        timeout_s: Duration | Inherited | None = INHERITED,
         drain_s: Duration = DRAIN_S,
-        own_process: bool = False,
+        own_process: bool | Inherited = INHERITED,
         on_failure: OnFailure | None = None,
-        soft_timeout_s: Duration | None = None,
+        soft_timeout_s: Duration | Inherited | None = INHERITED,
     ) -> Any:
         """Register the function that runs all jobs of this queue. Use it as a decorator, with or without arguments.
 
@@ -188,6 +188,8 @@ class Queue(Generic[V]):
         on_failure   is called as `on_failure(job, value, error)` when a job has failed for good. Default: as for the
                      queue
         soft_timeout_s  with `own_process`: after this time, the function gets `SoftTimeout`, and can clean up
+
+        An `INHERITED` option is that of the queue. None or False switches it off.
 
         Raises TypeError if the function cannot be called with the values of this queue, ValueError if an argument is
         wrong or the queue has a worker or functions already, and RuntimeError if the app is running.
@@ -219,14 +221,8 @@ class Queue(Generic[V]):
                     f"concurrency and drain_s of queue {self.name!r} are for its functions. Fix: write them into"
                     " @queue.worker(…)."
                 )
-            target = Target(
-                function,
-                self.options.retry,
-                parse_time_limit_s(timeout_s),
-                own_process=own_process,
-                on_failure=self.options.on_failure if on_failure is None else on_failure,
-                soft_timeout_s=parse_soft_timeout_s(soft_timeout_s),
-            )
+            level = check_level(timeout_s=timeout_s, soft_timeout_s=soft_timeout_s, own_process=own_process)
+            target = declare_target(function, self.options, level, on_failure=on_failure)
             worker = Worker(concurrency, to_seconds("drain_s", drain_s), {ONLY: target})
             worker.check_annotation(self.options.value_type)
             self._register(worker)
@@ -292,14 +288,16 @@ class Queue(Generic[V]):
         headers: Any = (),
         delay: Duration | None = None,
         at: datetime | None = None,
-        expires: Duration | datetime | None = None,
+        expires: Duration | datetime | Inherited | None = INHERITED,
         unique: str | None = None,
         unique_until: UniqueUntil = "end",
         priority: Priority = "normal",
-        result: bool | Duration = False,
+        result: bool | Duration | Inherited = INHERITED,
         every: Duration | None = None,
         tz: str = "UTC",
         skip_if_busy: bool = False,
+        timeout_s: Duration | Inherited | None = INHERITED,
+        soft_timeout_s: Duration | Inherited | None = INHERITED,
     ) -> SentJob:
         """Send a job, wait until it is stored, and return a `SentJob` with its id.
 
@@ -317,6 +315,9 @@ class Queue(Generic[V]):
                       for an hour after its end, or for a duration such as "1d"
         every, tz     store a schedule that sends the job again and again, as `Queue.every` does. `unique` is its name
         skip_if_busy  with `every`: send no job while the previous one is unfinished
+        timeout_s, soft_timeout_s  the time limits of each attempt at this job: see `Queue.worker`
+
+        An `INHERITED` option is that of the job's function, or else of the queue. None or False switches it off.
 
         Raises `DeliveryError` if the job cannot be stored, also if its `unique` key has more than 1,000 bytes. Raises
         ValueError if an option is wrong in another way, or if the brokers do not support it.
@@ -331,15 +332,20 @@ class Queue(Generic[V]):
         - Any other job does not run. But with `result=`, its status is `waiting` for 30 days, unless you cancel it.
 
         If one job with a `unique` key has `result=`, give it to all with that key. The headers `job-id`, `job-result`,
-        `job-unique`, `rb-unique-until`, `rb-sent`, `rb-expires` and `rb-job-set` are reserved: with one of them, a
-        warning is logged.
+        `job-unique`, `rb-unique-until`, `rb-sent`, `rb-expires`, `rb-time-limits` and `rb-job-set` are reserved: with
+        one of them, a warning is logged.
         """
         key = key.encode() if isinstance(key, str) else key
         if key is None and self._uses_keys:
             key = self._build_key(value)
+        if expires is INHERITED:
+            expires = self.options.defaults.expires
+        if result is INHERITED:
+            result = self.options.defaults.result if every is None else False  # a schedule has none
+        has_limits = timeout_s is not INHERITED or soft_timeout_s is not INHERITED
         has_times = delay is not None or at is not None or expires is not None or every is not None or tz != "UTC"
         has_state = result or unique is not None or unique_until != "end" or skip_if_busy
-        if not (has_times or has_state or headers) and CURRENT_CALL.get() is None:  # most jobs: nothing to check
+        if not (has_times or has_state or has_limits or headers) and CURRENT_CALL.get() is None:  # most jobs
             sent = await self._append_job(self.options.get_priority_topic(priority), value, key, ())
             return SentJob(format_record_position(sent.topic, sent.partition, sent.offset))
         options = check_job_options(
@@ -353,6 +359,8 @@ class Queue(Generic[V]):
             unique_until=unique_until,
             priority=priority,
             result=result,
+            timeout_s=timeout_s,
+            soft_timeout_s=soft_timeout_s,
         )
         if skip_if_busy:
             check_skip_if_busy(every, options.unique)
@@ -379,6 +387,8 @@ class Queue(Generic[V]):
                 unique_until=unique_until,
                 priority=priority,
                 result=result,
+                timeout_s=timeout_s,
+                soft_timeout_s=soft_timeout_s,
             )
             return job
         if every is not None:
@@ -390,14 +400,15 @@ class Queue(Generic[V]):
             warn_of_timetable(every, tz)
             check_expiry_duration(expires)
             headers = options.headers
-            if options.expiry is not None:
-                headers = join_headers(headers, [options.expiry.build_undated_header()])
+            if options.expiry or options.time_limits:
+                headers = join_headers(options, [options.expiry.build_undated_header()] if options.expiry else [])
             record = await self.sender.encode(options.topic, value, key=options.key, headers=headers)
             await self._waiting_jobs.schedule(record, every, tz, unique, skip_if_busy)
             return SentJob(unique)
         if options.start.is_later or unique or result or options.expiry or self.sender.results:
             return await self._send_with_id(value, options, unique_until)
-        sent = await self._append_job(options.topic, value, options.key, options.headers)
+        headers = join_headers(options, []) if has_limits else options.headers
+        sent = await self._append_job(options.topic, value, options.key, headers)
         return SentJob(format_record_position(sent.topic, sent.partition, sent.offset))
 
     async def _send_with_id(self, value: V, options: CheckedOptions, unique_until: UniqueUntil) -> SentJob:
@@ -406,7 +417,7 @@ class Queue(Generic[V]):
         That applies to a job that is delayed, is unique, expires, has `result=`, or is sent by a handler with
         `exactly_once`. Such a handler collects all that it sends in a buffer, which is stored when it has returned.
         """
-        topic, key, user_headers, start, unique, keep_ms, expiry = options
+        topic, key, _, start, unique, keep_ms, expiry, _ = options
         buffer = self.sender.results
         job_id = new_id() if buffer is None else buffer.new_job_id()
         job_headers = [(ID_HEADER, job_id)]
@@ -422,7 +433,7 @@ class Queue(Generic[V]):
             job_headers.append((UNIQUE_HEADER, unique))
         if unique_until == "start":
             job_headers.append((UNIQUE_UNTIL_HEADER, unique_until))
-        headers = join_headers(user_headers, job_headers) if user_headers else job_headers
+        headers = join_headers(options, job_headers)
 
         location = None  # it stays unknown if the job is buffered, and with acks=0
         if is_later or unique:  # the job first waits in Redis, outside of the topic
@@ -482,11 +493,13 @@ class Queue(Generic[V]):
         *,
         unique: str,
         tz: str = DEFAULT_ZONE,
-        expires: Duration | None = None,
+        expires: Duration | Inherited | None = INHERITED,
         skip_if_busy: bool = False,
         key: str | bytes | None = None,
         headers: Any = (),
         priority: Priority = "normal",
+        timeout_s: Duration | Inherited | None = INHERITED,
+        soft_timeout_s: Duration | Inherited | None = INHERITED,
     ) -> None:
         """Declare a job that is sent again and again. The app stores this schedule when it starts.
 
@@ -496,6 +509,7 @@ class Queue(Generic[V]):
         tz       the time zone for cron, such as "Europe/Berlin"
         expires  drop a job that has not started within this duration after its time
         unique   the name of the schedule. A schedule with the same name is replaced. `cancel` deletes it
+        timeout_s, soft_timeout_s  the time limits of its jobs, as for `send`
 
         With `skip_if_busy=True`, no job is sent while the previous one waits, runs, or waits for a retry. Each job then
         has the name of the schedule as its `unique` key.
@@ -513,7 +527,7 @@ class Queue(Generic[V]):
             raise RuntimeError('The app is running. Fix: `await queue.send(…, every="…", unique="…")`.')
         warn_of_timetable(every, tz)  # raises if one of them is wrong
         check_unique(unique)
-        check_expiry_duration(expires)
+        level = check_level(expires=expires, timeout_s=timeout_s, soft_timeout_s=soft_timeout_s)
         if skip_if_busy:
             check_skip_if_busy(every, unique)
         options = check_job_options(self.options, key=key, headers=headers, priority=priority)
@@ -532,7 +546,7 @@ class Queue(Generic[V]):
                 "tz": tz,
                 "skip_if_busy": skip_if_busy,
                 "unique": unique,
-                "expires": expires,
+                **level,
             }
         )
 

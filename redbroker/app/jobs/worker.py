@@ -13,11 +13,14 @@ from redbroker.app.jobs.job import Job, OnFailure
 from redbroker.app.retries import USUAL_ATTEMPTS_MAX, Retry, check_job_retry
 from redbroker.app.values.value_types import check_value_type
 from redbroker.base.arguments import check_numbers
+from redbroker.base.callables import unwrap_layers
 from redbroker.engine.shares.limits import NO_LIMIT, WHOLE_QUEUE, Limit
+from redbroker.jobs.option_levels import Level, ResolvedOptions, resolve_declaration
 from redbroker.jobs.store import LIMITED_FUNCTIONS_MAX
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.limits.job_keys import KeyTemplate
+    from redbroker.app.jobs.options import QueueOptions
     from redbroker.app.jobs.signature import Signature
 
 
@@ -33,64 +36,65 @@ EXTRA_DELIVERIES = 3
 
 @dataclass(frozen=True)
 class Target:
-    """A function for jobs, and how it is called. Raises TypeError if it cannot be called in this way.
+    """A function for jobs, and how it is called. `declare_target` creates it.
 
-    timeout_s     the time limit of an attempt, or None. After `soft_timeout_s`, the function gets SoftTimeout
+    options       its own, and those that it inherits from its queue
     signature     None for the function of `@queue.worker`, which is called with the value of the job
-    own_process   whether it runs in child processes
-    has_result    whether it was declared with `result=`
     limit         its own `rate`, `max_running` and `max_running_per_key`
     key           builds the key of a job that is sent without one
     """
 
     function: Callable[..., Any]
     retry: Retry
-    timeout_s: float | None
-    signature: Signature | None = None
-    own_process: bool = False
-    has_result: bool = False
-    limit: Limit = NO_LIMIT
-    on_failure: OnFailure | None = None
-    soft_timeout_s: float | None = None
-    key: KeyTemplate | None = None
+    options: ResolvedOptions
+    signature: Signature | None
+    limit: Limit
+    on_failure: OnFailure | None
+    key: KeyTemplate | None
 
-    def __post_init__(self) -> None:
-        check_job_retry(self.retry)
-        check_on_failure(self.on_failure)
-        if not isinstance(self.own_process, bool):
-            raise TypeError(f"own_process = {self.own_process!r} is wrong: True or False. `concurrency` is the number.")
-        # This raises TypeError if the function cannot be called.
-        handler = Handler(self.function, kind=Job, signature=self.signature)
-        self._check_soft_timeout(handler)
-        if self.own_process and handler.is_async:
-            raise TypeError(
-                f"{handler.name} is async, but own_process=True is for synchronous functions. Fix: remove"
-                " own_process=True, or write `def` and call asyncio.run(…) in it."
-            )
-
-    def _check_soft_timeout(self, handler: Handler) -> None:
-        """Raise TypeError or ValueError if the function could not get the SoftTimeout that it asks for."""
-        if self.soft_timeout_s is None:
-            return
-        if handler.is_async:
-            raise TypeError(
-                f"{handler.name} is async, but soft_timeout_s is for synchronous functions. Fix: use timeout_s, which"
-                " cancels an async function, and clean up in `finally`."
-            )
-        if not self.own_process:
-            raise ValueError(
-                f"{handler.name} runs in a thread, which soft_timeout_s cannot interrupt. Fix: add own_process=True."
-            )
-        if self.timeout_s is not None and self.timeout_s <= self.soft_timeout_s:
-            raise ValueError(
-                f"soft_timeout_s ({self.soft_timeout_s:g}) leaves no time to clean up before timeout_s"
-                f" ({self.timeout_s:g}). Fix: make timeout_s longer. Both count from the start of the attempt."
-            )
+    @property
+    def own_process(self) -> bool:
+        """Whether it runs in child processes."""
+        return self.options.own_process
 
     @property
     def deliveries_max(self) -> int:
         """How often a process may need to lock one of its jobs."""
         return self.retry.attempts if self.on_failure is None else self.retry.attempts + EXTRA_DELIVERIES
+
+
+def declare_target(
+    function: Callable[..., Any],
+    queue: QueueOptions,
+    level: Level,
+    *,
+    retry: Retry | None = None,
+    on_failure: OnFailure | None = None,
+    signature: Signature | None = None,
+    limit: Limit = NO_LIMIT,
+    key: KeyTemplate | None = None,
+) -> Target:
+    """Return a function with its options, and the defaults of its queue for those that it does not give.
+
+    Raises TypeError or ValueError if it cannot be called in this way.
+    """
+    if retry is not None:
+        check_job_retry(retry)
+    check_on_failure(on_failure)
+    handler = Handler(function, kind=Job, signature=signature)  # raises if the function cannot be called
+    defaults = queue.defaults
+    if any(map(inspect.iscoroutinefunction, unwrap_layers(function))):
+        # Also behind a synchronous decorator, it may use connections of the app's event loop.
+        defaults = defaults._replace(own_process=False)
+    return Target(
+        function,
+        retry=queue.retry if retry is None else retry,
+        options=resolve_declaration(handler.name, level, defaults, is_async=handler.is_async),
+        signature=signature,
+        limit=limit,
+        on_failure=queue.on_failure if on_failure is None else on_failure,
+        key=key,
+    )
 
 
 @dataclass(frozen=True)

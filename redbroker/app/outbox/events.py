@@ -20,6 +20,7 @@ from redbroker.client.errors import SerializationError
 from redbroker.client.producer.validation import encode_record
 from redbroker.client.tracing import load_for_sending, make_trace_headers, merge_headers
 from redbroker.engine.shares.delayed import RecordLocation, new_id
+from redbroker.jobs.option_levels import INHERITED, Inherited
 from redbroker.jobs.records import ID_HEADER, RESULT_HEADER, UNIQUE_HEADER, UNIQUE_UNTIL_HEADER
 
 if TYPE_CHECKING:
@@ -78,11 +79,13 @@ def make_job_event(
     headers: Any = (),
     delay: Duration | None = None,
     at: datetime | None = None,
-    expires: Duration | datetime | None = None,
+    expires: Duration | datetime | Inherited | None = INHERITED,
     unique: str | None = None,
     unique_until: UniqueUntil = "end",
     priority: Priority = "normal",
-    result: bool | Duration = False,
+    result: bool | Duration | Inherited = INHERITED,
+    timeout_s: Duration | Inherited | None = INHERITED,
+    soft_timeout_s: Duration | Inherited | None = INHERITED,
     **unsupported: Any,
 ) -> Event:
     """Encode a job as a row of the outbox. `delay` and `expires` count from now, not from when the row is sent.
@@ -105,6 +108,8 @@ def make_job_event(
         unique_until=unique_until,
         priority=priority,
         result=result,
+        timeout_s=timeout_s,
+        soft_timeout_s=soft_timeout_s,
     )
     now_ms = queue.sender.clock.now_ms()
     job_headers = [(ID_HEADER, job_id), *build_time_headers(options, now_ms)]
@@ -125,7 +130,7 @@ def make_job_event(
     if queue._stores_calls:
         job["stores_call"] = True
     _, value_bytes = queue.sender.to_bytes(options.topic, None, value)
-    all_headers = join_headers(options.headers, job_headers)
+    all_headers = join_headers(options, job_headers)
     return _make_event(job_id, options.topic, options.key, value_bytes, all_headers, job=job)
 
 

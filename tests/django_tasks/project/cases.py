@@ -10,11 +10,11 @@ from django.core import checks
 from django.test import SimpleTestCase
 from django.utils import timezone
 
-from redbroker import JobError, Retry
+from redbroker import JobError, Retry, SoftTimeout
 from redbroker.django_tasks.framework import exceptions, signals, tasks
 from tests.support.servers import wait_until
 
-from .tasks import call_bank, double, echo, fail, second_time, seen
+from .tasks import call_bank, double, echo, fail, hang, second_time, seen
 
 backend = tasks.default_task_backend
 faulthandler.dump_traceback_later(90, exit=True)  # a run that hangs says where, and leaves no process
@@ -127,3 +127,12 @@ class WithProcesses(SimpleTestCase):
         assert (killed.return_value, killed.attempts, doubled.return_value) == (killed.id, 2, 42)
         assert failed.errors[0].exception_class is KeyError
         assert async_to_sync(echo.aget_result)(later.id) == later
+
+
+class WithLimits(SimpleTestCase):
+    def test_a_task_is_interrupted(self):
+        hung = hang.enqueue()
+        doubled = double.using(backend="default").enqueue(21)
+        wait_until(lambda: all(result.refresh() or result.is_finished for result in (hung, doubled)), 60)
+        assert hung.errors[0].exception_class is SoftTimeout
+        assert doubled.return_value == 42

@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 
 from redbroker import TryAgain
 from redbroker.django_tasks.framework import tasks
@@ -44,3 +45,8 @@ def second_time(context, dies):
             os.kill(os.getpid(), signal.SIGKILL)
         raise TryAgain("1m")
     return context.task_result.id
+
+
+@tasks.task
+def hang():
+    time.sleep(100)

@@ -60,7 +60,7 @@ class NewSetJob(NamedTuple):
             job_headers.append((SENT_HEADER, str(self.sender.clock.now_ms())))
         if options.expiry is not None:
             job_headers.append(options.expiry.build_undated_header())
-        headers = join_headers(options.headers, job_headers)
+        headers = join_headers(options, job_headers)
         record = await self.sender.encode(options.topic, self.value, key=options.key, headers=headers)
         check_waiting_job(record, unique="", through_worker=True)  # any process may have to send it
         batch = build_job_batch(record, timestamp_ms=0)  # it gets its time when it is sent
