@@ -35,6 +35,7 @@ Partition: rb:{TOPIC:PARTITION}:…
                          time. These batches age from then on, see lua/lib/write_times.lua
         duplicates       duplicates of idempotent producers, counted so that WAIT covers the reply to them
         delays           delayed records that were ever stored; it numbers them, see lua/lib/delayed.lua
+        followed         the largest offset of a record whose unique key was taken over, see lua/lib/delayed.lua
         rid              replication id of the master that wrote last; or its tokens, see redis/service/library.py
         epoch            leader epoch; grows when the replication id is another one
         since            first offset of this epoch              bumped       when it began, until replicas have it

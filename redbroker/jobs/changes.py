@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import re
 from collections.abc import AsyncIterator, Collection, Iterable
 from functools import partial
@@ -235,7 +236,9 @@ class QueueChanges:
         if job is None:
             return True
         expiry_ms = read_expiry_ms(job.record.headers, job.record.timestamp_ms)
-        if await delayed.now_ms(topic) <= expiry_ms or await delayed.has_begun(location):
+        if expiry_ms == math.inf or await delayed.now_ms(topic) <= expiry_ms:
+            return False
+        if await delayed.has_begun(location, self._queue):
             return False
         await self._cancel_unstarted(topic, partition, unique, job_id)
         return True

@@ -31,6 +31,7 @@ from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.scheduled_jobs import mark_skip_if_busy, send_scheduled_job, skips_if_busy
 from redbroker.jobs.store import KEEP_LOCK, split_waiting_jobs
 from redbroker.jobs.timetable import clean_timetable, find_last_time_ms, find_next_time_ms, split_timetable
+from redbroker.jobs.unique_purpose import read_purpose
 from redbroker.wire.record_set import count_headers
 from redbroker.wire.records import HEADER_BYTES, Record, iter_records, read_header
 
@@ -132,9 +133,11 @@ class RedisStore(RedisSets):
     ) -> str:
         """Return the result of `add` for a job whose unique key the job `stored_id` has. Store it if that has ended."""
         location = RecordLocation(topic, number, stored_id, NO_OFFSET, record.unique)
-        if can_expire(record.batch) and await self._changes.cancel_if_expired(location):  # else neither would run
-            [stored_id] = await self._delayed.add_many(topic, number, self._queue, [record], until_start=until_start)
         other_job = await self._load_other_job(record.id, stored_id)
+        has_ended = other_job is not None and other_job.has_ended
+        if not has_ended and await self._changes.cancel_if_expired(location):  # else neither would run
+            [stored_id] = await self._delayed.add_many(topic, number, self._queue, [record], until_start=until_start)
+            other_job = await self._load_other_job(record.id, stored_id)
         if other_job and other_job.has_ended and self._changes.belongs_to_queue(other_job):
             if other_job.cancel:
                 # Complete the other job's cancellation first, because that needs the unique key to find the job.
@@ -181,6 +184,19 @@ class RedisStore(RedisSets):
         if stored_id == new_job_id:
             return None
         return await self._results.read(stored_id, brief=True)
+
+    async def compare_unique(self, topic: Topic, id: str, unique: str, purpose: str) -> tuple[str, bool] | None:
+        """Return the function of a job with a unique key, and whether its `Purpose` has this digest; or None."""
+        location = RecordLocation(topic, UNIQUE_PARTITION, id, NO_OFFSET, unique)
+        job = await self._load_unique_job(location, NO_OFFSET)
+        if job is None:
+            status, offset = await self._delayed.find(location, self._queue)
+            if status in ("unfinished", "finished"):
+                job = await self._load_unique_job(location, offset)
+        stored_purpose = None if job is None else read_purpose(job.value, unique)
+        if stored_purpose is None:
+            return None
+        return stored_purpose.function, stored_purpose.digest == purpose
 
     async def register(
         self,
@@ -366,8 +382,8 @@ class RedisStore(RedisSets):
             scheduled_ms = schedule.next_ms
             if can_expire(schedule.batch):  # one job stands for all missed times, so it expires with the last of them
                 scheduled_ms = find_last_time_ms(*split_timetable(schedule.text), scheduled_ms, now_ms)
-                if skips_if_busy(schedule.batch):
-                    await self._cancel_expired_job(topic, name)
+            if skips_if_busy(schedule.batch):
+                await self._cancel_expired_job(topic, name)
             firing = await send_scheduled_job(
                 self._schedules, topic, name, schedule, queue=self._queue, due_ms=scheduled_ms, next_ms=due_ms
             )
@@ -410,6 +426,11 @@ class RedisStore(RedisSets):
     ) -> bool:
         """Mark a job with a unique key as begun, so that its key cannot cancel it. Return False if it was cancelled."""
         return await self._delayed.begin(topic, number, offset, id, unique, durable=until_start)
+
+    async def release_awaited(self, topic: Topic, offset: int, unique: str, id: str) -> None:
+        """Let the job `id` start if it waits for the end of the job at `offset`, which waits for its result."""
+        awaited = RecordLocation(topic, UNIQUE_PARTITION, id, NO_OFFSET, unique)
+        await self._delayed.release_awaited(awaited, self._queue, offset)
 
     async def begin(
         self, id: str, attempt: int, lock_ms: int, keep_ms: int, delivery: JobDelivery | None = None

@@ -136,7 +136,8 @@ class Calls(Protocol):
 
         The job is due at `due_ms` or, if that is 0, after `delay_ms`. If an unfinished job has the same `unique` key,
         nothing is stored, and the id of that job is returned. With `findable`, `find` can locate the job even if it has
-        no unique key. If `id` is in `until_start`, the job takes its key over from a job that has started.
+        no unique key. If `id` is in `until_start`, the job takes its key over from a job that has started, and
+        waits for its end.
         """
 
     async def add_many(
@@ -151,6 +152,14 @@ class Calls(Protocol):
 
         If one of the jobs is invalid, none is stored. To be findable without a unique key, a job has the key of
         `make_lookup_key`.
+        """
+
+    async def compare_unique(
+        self, topic: Topic, id: Id, unique: BoundedString, purpose: Digest
+    ) -> tuple[str, bool] | None:
+        """Return the function of a job with a unique key, and whether its `Purpose` has this digest; None if unknown.
+
+        It does not return the stored digest, because a sender may lack the permission to read jobs.
         """
 
     async def register(
@@ -235,6 +244,9 @@ class Calls(Protocol):
 
         With `until_start`, this waits for replicas: if a failover lost the mark, the job's successor would be dropped.
         """
+
+    async def release_awaited(self, topic: Topic, offset: Offset, unique: BoundedString, id: Id) -> None:
+        """Let the job `id` start if it waits for the end of the job at `offset`, which waits for its result."""
 
     async def begin(
         self, id: str, attempt: AttemptNumber, lock_ms: Ms, keep_ms: Ms, delivery: JobDelivery | None = None

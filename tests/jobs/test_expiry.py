@@ -11,6 +11,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from redbroker import Job, JobError, RedBroker, Retry
+from redbroker.app.jobs.endings import JobEndings
 from redbroker.jobs.activity import load_function_stats
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -114,8 +115,9 @@ async def test_a_job_that_a_stop_has_interrupted_does_not_expire(valkey: Server)
 @pytest.mark.slow
 @pytest.mark.virtual_time
 @pytest.mark.parametrize("through_worker", [False, True])
+@pytest.mark.parametrize("expires", ["10s", None])
 async def test_an_expired_job_gives_its_unique_key_to_a_new_one(
-    valkey: Server, monkeypatch: pytest.MonkeyPatch, through_worker: bool
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, through_worker: bool, expires: str | None
 ) -> None:
     if through_worker:
         redirect(monkeypatch, valkey, kafka=None)
@@ -132,10 +134,50 @@ async def test_an_expired_job_gives_its_unique_key_to_a_new_one(
         await send("late")
         assert not (await send("duplicate")).is_new
         await asyncio.sleep(11)
-        assert (await send("new")).is_new
+        assert (await work.options(unique="a", expires=expires).send("new")).is_new
     async with app:
         await asyncio.sleep(20)
         assert not (await send("duplicate of one that has started")).is_new
+    assert started == ["new"]
+
+
+@pytest.mark.slow
+@pytest.mark.virtual_time
+async def test_a_job_that_has_expired_in_an_outage_gives_its_unique_key_to_a_new_one(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    started = []
+
+    @app.queue("work").function(retry=Retry(outage_on=(ConnectionError,)))
+    async def work() -> None:
+        started.append(True)
+        raise ConnectionError
+
+    async with app:
+        await work.options(unique="a", expires="30s").send()
+        await until(lambda: started)
+    async with app.sending():
+        assert not (await work.options(unique="a").send()).is_new
+        await asyncio.sleep(31)
+        assert (await work.options(unique="a").send()).is_new
+
+
+async def test_a_job_that_is_being_dropped_gives_its_unique_key_to_a_new_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    app = RedBroker()
+    started = []
+    expire = JobEndings.expire
+
+    @app.queue("work").function
+    async def work(name: str) -> None:
+        started.append(name)
+
+    async def send_and_expire(*args: Any) -> None:
+        await work.options(unique="a").send("new")
+        await expire(*args)
+
+    monkeypatch.setattr(JobEndings, "expire", send_and_expire)
+    async with app.test() as t:
+        await work.options(unique="a", expires=LONG_AGO).send("late")
+        await t.settle()
     assert started == ["new"]
 
 

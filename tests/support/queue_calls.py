@@ -28,6 +28,7 @@ ARGUMENTS = {
     "delay_ms": 0,
     "unique": "",
     "findable": True,
+    "purpose": "",
     "offset": -1,
     "function": "f",
     "keep_ms": 60_000,

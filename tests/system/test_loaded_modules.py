@@ -26,6 +26,7 @@ SENDER_PACKAGES = """
 SENDER_MODULES = {
     "app.handlers": "batch_context event_group handler_inbox subscription",
     "app.jobs.limits": "job_keys parsing",
+    "app.jobs.unique": "false_duplicates",
     "app.streams": "distant_stores",
     "client.consumer": "config",
     "engine.groups": "errors service_reporter service_reports",

@@ -18,6 +18,7 @@ from redbroker.app.calls.permit import START_PERMIT
 from redbroker.app.calls.result_waits import IN_LENT_SLOT, ON_RESULT_WAIT
 from redbroker.app.calls.threads import HELD_BY_THREADS
 from redbroker.app.jobs.locked_partition import TOPIC_DELETED_CODES, LockedJob
+from redbroker.app.jobs.unique.followers import release_follower_when_awaited
 from redbroker.base.background import TaskSet
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
@@ -198,7 +199,7 @@ class JobExecutor:
                 START_PERMIT.set(permit)
                 process = partial(process, start_by_s=permit.start_by_s)
             # Only a job with a `unique` key can be cancelled here, and that key is in a header.
-            if UNIQUE_HEADER in header_names and not await call_with_retries(partial(self._begin_unique, job)):
+            if UNIQUE_HEADER in header_names and not await self._begin_unique(job, has_expired=has_expired):
                 await self._processor.endings.end(record, "cancelled")
                 job.finish()
             elif has_expired:
@@ -226,7 +227,7 @@ class JobExecutor:
             if len(jobs.running) + len(jobs.waiting) <= self.refill_threshold or lent_slots.waits:
                 self.has_room.set()
 
-    async def _begin_unique(self, job: LockedJob) -> bool:
+    async def _begin_unique(self, job: LockedJob, *, has_expired: bool) -> bool:
         """Mark a job with a `unique` key as begun in Redis, so that `Queue.cancel` cannot cancel it any more.
 
         Returns False instead if it was cancelled before. If its topic was deleted, the job is abandoned and counts as
@@ -235,10 +236,13 @@ class JobExecutor:
         record = job.record
         topic, partition = job.partition.share.topic_partition
         job_id = read_job_id(record)[:UNIQUE_KEY_BYTES_MAX]
-        unique = read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
+        # Without its key, an expired job is not marked. So a new job can replace it until it is acknowledged.
+        unique = "" if has_expired else read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
         until_start = UNTIL_START in record.headers
+        release_follower_when_awaited(self._store, self._queue_name, job)
+        begin = partial(self._store.begin_unique, topic, partition, record.offset, job_id, unique, until_start)
         try:
-            return await self._store.begin_unique(topic, partition, record.offset, job_id, unique, until_start)
+            return await call_with_retries(begin)
         except KafkaError as error:
             if error.code in TOPIC_DELETED_CODES:
                 job.abandon()

@@ -309,7 +309,7 @@ class Queue(Generic[V]):
         expires       drop the job if it has not started by then: a duration that counts from when the job is due, or
                       a time with a time zone
         unique        store nothing if an unfinished job has the same `unique` string and the same priority
-        unique_until  with "start", a job that has started does not count for `unique`: this one takes its key over
+        unique_until  with "start", a job that has started does not count for `unique`: this one runs after its end
         priority      high, normal or low, if the queue has priorities
         result        store the state of the job and what it returns, for `SentJob` and `app.job(id)`. They are kept
                       for an hour after its end, or for a duration such as "1d"

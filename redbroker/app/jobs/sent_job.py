@@ -45,17 +45,11 @@ R = TypeVar("R", default=Any)
 State = Literal["delayed", "waiting", "running", "retrying", "succeeded", "failed", "cancelled", "expired"]
 REQUEST_TIMEOUT_S = 5.0
 """Time limit of `status` and `cancel` while Redis is unreachable: a web request waits."""
-FUNCTION_CHECK_S = 0.5
-"""Time limit of the read that finds the function of a duplicate's earlier job. The result is there, and waits."""
 END_CHECK_S = 0.5
 """Time limit of the read that finds out whether a calling job has to wait for a result at all."""
 NO_SUCH_JOB = (
     "There is no job with this id: it was sent without result=True, or its result has expired. For a duplicate, this"
     " applies to the earlier job with the same unique key."
-)
-OTHER_FUNCTION = (
-    "Queue %s: a job of %s was not stored, because a job of %s had its unique key. Its id, status and result are those"
-    ' of that job. All functions of a queue share the keys. Fix: begin the key with the function, as in unique="%s:…".'
 )
 
 
@@ -130,7 +124,6 @@ class SentJob(Generic[R]):
         "_awaited",
         "_call",
         "_function",
-        "_is_function_checked",
         "_member_queues",
         "_queue",
         "_sender",
@@ -154,7 +147,6 @@ class SentJob(Generic[R]):
         self._sender = sender
         self._queue = queue
         self._function = function
-        self._is_function_checked = is_new or not function  # only a duplicate can lead to another function
         self._awaited = awaited
         self._member_queues: tuple[str, ...] = ()  # for the final job of a set
 
@@ -279,7 +271,6 @@ class SentJob(Generic[R]):
         first_job = await first._load()
         if first_job is None or first_job.state.queue != job.state.queue:  # a unique key belongs to one queue
             return first, None
-        self._check_function(first._function)
         self._function = first._function  # for the type of the result
         return first, first_job
 
@@ -288,8 +279,6 @@ class SentJob(Generic[R]):
         now_s = asyncio.get_running_loop().time
         end_s = now_s() + timeout_s
         stored_result = await self._wait_for_own_result(timeout_s)
-        if stored_result is not None and not self._is_function_checked:
-            await self._load_and_check_function()
         if parse_first_id(stored_result) is None:
             return stored_result
         first, job = await call_with_retries(self._load_first, REQUEST_TIMEOUT_S, setting="")
@@ -316,23 +305,6 @@ class SentJob(Generic[R]):
             return state is not None and state.has_ended
         return False
 
-    async def _load_and_check_function(self) -> None:
-        """Read the state of a duplicate's earlier job for `_check_function`. A failure must not cost the result."""
-        with contextlib.suppress(KafkaError, TimeoutError):
-            async with timeout(FUNCTION_CHECK_S):
-                state = await self._store.read(self.id)
-            if state is not None:
-                self._check_function(Origin.from_state(state).function)
-
-    def _check_function(self, first_function: str) -> None:
-        """Log a warning if this job is a duplicate of a job of another function. An empty name is an unknown one."""
-        if not self._function or not first_function:
-            return
-        self._is_function_checked = True
-        if first_function != self._function:
-            reminders = self._get_sender().reminders
-            reminders.warn(OTHER_FUNCTION, self._queue, self._function, first_function, self._function)
-
     async def _load(self) -> LoadedJob | None:
         """Load the state of the job and find out where it is. Return None if nothing is stored.
 
@@ -349,8 +321,6 @@ class SentJob(Generic[R]):
         self._call = origin.call
         self._queue = self._queue or state.queue
         self._function = self._function or origin.function
-        if not self._is_function_checked:
-            self._check_function(origin.function)
         if state.cancel and state.value is None and not state.is_running:
             # The job was cancelled and no process runs it, so none will ever store a result for it.
             state = state._replace(value=encode_no_result(self.id, self._queue, "cancelled"))

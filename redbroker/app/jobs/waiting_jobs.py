@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.app.jobs.checked_options import warn_of_worker_limits
 from redbroker.app.jobs.stores import find_state_master, get_queue_store, get_store_timeout_s
+from redbroker.app.jobs.unique.false_duplicates import FalseDuplicates
 from redbroker.app.sending.send_batches import SendBatches
 from redbroker.base.background import TaskSet
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -85,6 +86,7 @@ class WaitingJobs:
         # By id, the origin and the digest of each unique job with `result=` whose send has not stored its state yet.
         self._unregistered: dict[str, tuple[Origin, str]] = {}
         self._late_registrations = TaskSet()
+        self._false_duplicates = FalseDuplicates(options.name)
 
     async def add(
         self, record: EncodedRecord, due_ms: int, delay_ms: int, id: str, unique: str, origin: Origin | None
@@ -136,6 +138,8 @@ class WaitingJobs:
             )
             raise DeliveryError(error.code, error.message, failed_record) from error
         self._unregistered.pop(id, None)
+        if location.id != id and self._options.value_type is bytes:  # a queue with `value=` has no functions
+            await self._false_duplicates.check(self.store, self._sender.reminders, record.value, location)
         return location
 
     async def _register_if_stored(self, job: NewJob, origin: Origin, digest: str) -> None:

@@ -43,7 +43,17 @@ if TYPE_CHECKING:
     from redbroker.broker.request_context import RequestContext
     from redbroker.engine.shares.results import Results
 
-LOADING_CALLS = ("schedule", "scheduled", "send_due", "find", "cancel", "cancel_unique", "read_unsent", "read_members")
+LOADING_CALLS = (
+    "schedule",
+    "scheduled",
+    "send_due",
+    "find",
+    "compare_unique",
+    "cancel",
+    "cancel_unique",
+    "read_unsent",
+    "read_members",
+)
 """The calls that load whole jobs."""
 LOADING_AT_ONCE = 8
 BATCHES_AT_ONCE = 8

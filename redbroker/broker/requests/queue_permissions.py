@@ -20,14 +20,14 @@ READER_PERMISSIONS = (Permission.READ_TOPIC,)
 MEMBER_PERMISSIONS = (Permission.READ_GROUP, Permission.READ_TOPIC)
 CALL_PERMISSIONS: dict[str, Sequence[Permission]] = {
     "create": (Permission.DESCRIBE_TOPIC, Permission.DESCRIBE_CONFIGS_GROUP),
-    **dict.fromkeys(("add", "add_many", "register", "register_many"), SENDER_PERMISSIONS),
+    **dict.fromkeys(("add", "add_many", "compare_unique", "register", "register_many"), SENDER_PERMISSIONS),
     # A schedule can replace another one, and its jobs use the quota of the members.
     "schedule": (*SENDER_PERMISSIONS, *MEMBER_PERMISSIONS),
     **dict.fromkeys(("read", "find", "scheduled"), READER_PERMISSIONS),
     **dict.fromkeys(
         ("cancel", "cancel_unique", "send_due", "begin_unique", "begin", "note", "end"), MEMBER_PERMISSIONS
     ),
-    **dict.fromkeys(("acknowledge", "copied", "report"), MEMBER_PERMISSIONS),
+    **dict.fromkeys(("acknowledge", "copied", "report", "release_awaited"), MEMBER_PERMISSIONS),
     **dict.fromkeys(("take_permits", "has_limits", "park", "wake"), MEMBER_PERMISSIONS),
     **dict.fromkeys(("take_key_permits", "parked_keys"), MEMBER_PERMISSIONS),
     # `add_members` and `read_unsent` also need those of a sender on the queue of each member: see queue_sets.py.

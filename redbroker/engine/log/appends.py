@@ -293,11 +293,11 @@ class Appends:
         if timeout_ms > call.timeout_ms:
             call.timeout_ms = timeout_ms
 
-    async def append_due(self, partition: Partition, copies: int, timeout_ms: int) -> int:
+    async def append_due(self, partition: Partition, copies: int, timeout_ms: int, held: bytes | None) -> int:
         """Append the delayed records that are due, and return their number. Raises KafkaError."""
         keys = partition.keys
         unused_outcome_key = keys.state  # the script finds its keys by position
-        script_keys = (
+        script_keys: tuple[bytes, ...] = (
             *partition.append_keys,
             *keys.transactional,
             keys.stable,
@@ -306,6 +306,8 @@ class Appends:
             keys.delayed_batches,
             keys.unique,
         )
+        if held is not None:
+            script_keys = (*script_keys, held)
         args = self._build_arguments(partition, copies, any_sequence=False, transaction=b"")
         reply, acked = await self._storage.run_acked(
             self._script, script_keys, args, replicas=copies - 1, timeout_ms=timeout_ms

@@ -269,13 +269,15 @@ class Log:
         copies = self._count_copies(topic, partition.slot) if acks == ACKS_ALL else 0
         self._appends.submit(partition, group, copies, timeout_ms)
 
-    async def append_due(self, topic: Topic, partition_index: int) -> int:
+    async def append_due(self, topic: Topic, partition_index: int, held: bytes | None = None) -> int:
         """Append the delayed records whose time has come (`engine.delayed`), and return their number.
 
-        One call appends a limited number. Raises KafkaError.
+        One call appends a limited number. `held` is that key of the caller's share group: it shows whether a record
+        must still wait for another one with its unique key. Raises KafkaError.
         """
         partition = self.partitions.get(topic, partition_index)
-        return await self._appends.append_due(partition, self._count_copies(topic, partition.slot), self._timeout_ms)
+        copies = self._count_copies(topic, partition.slot)
+        return await self._appends.append_due(partition, copies, self._timeout_ms, held)
 
     def get_throttle_ms(self, topic: Topic, partition: int) -> int:
         """Return how long a producer must wait before its next append to this partition, because Redis fills up."""

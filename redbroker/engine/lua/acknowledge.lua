@@ -26,17 +26,18 @@
 -- unfinished one are ignored. At the first other record that the owner does not hold, the script ends without a change.
 --
 -- A notification on `free` wakes members that wait, if records can be acquired again, or if there were `in_flight_max`
--- records in flight before.
+-- records in flight before, or if a delayed record has waited for one that is now finished (lib/delayed.lua).
 --
--- KEYS     state epochs shares held due free
+-- KEYS     state epochs shares held due free delayed unique
 -- ARGV     topic_id group owner lock_ms:int attempts_max:int in_flight_max:int dead_letters strict
 -- ARGV     leader_epoch:int
 -- REST     type first last delay_ms
 -- RETURNS  position_or_range...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock share_ranges allow_when_full
+-- USES     wrong_topic clock share_ranges delayed allow_when_full
 
-local id, local_start, first_offset, current_epoch = unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'epoch'))
+local id, local_start, first_offset, current_epoch, followed =
+  unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'epoch', 'followed'))
 if id ~= topic_id then return wrong_topic(id) end
 local log_start = (first_offset or local_start) + 0
 local next_offset, in_flight, share_flags = share_of(shares, group)
@@ -44,6 +45,7 @@ local now = clock()
 local removed = {} -- the stored ranges that change, as strings
 local added = {} -- the ranges that replace them
 local dead_ranges = {} -- the ranges that the caller must copy to the dead-letter topic
+local followed_offsets = {} -- finished records that may have a follower
 local reply = {}
 local wakes_members = (in_flight or 0) >= in_flight_max
 
@@ -142,6 +144,11 @@ for i = REST, #ARGV, 4 do
       add_range(dead_ranges, offset, part_last, attempts, now + lock_ms, dead_owner)
     else -- the records are finished
       in_flight = in_flight - (part_last - offset + 1)
+      if followed then
+        for finished = offset, math.min(part_last, followed + 0, offset + 5 * RANGES_MAX - #followed_offsets) do
+          followed_offsets[#followed_offsets + 1] = finished
+        end
+      end
     end
     wakes_members = wakes_members or ack_type == 'release' or ack_type == 'return'
     offset = part_last + 1
@@ -156,6 +163,11 @@ if #removed > 0 or (strict == '1' and next_offset) then
   allow_when_full(shares) -- finished records leave Redis
   store_ranges(held, due, removed, added)
   store_share(shares, group, next_offset, in_flight, share_flags)
+  if followed then
+    for _, offset in ipairs(followed_offsets) do
+      if release_follower(delayed, unique, held, offset, now) then wakes_members = true end
+    end
+  end
   if wakes_members and #removed > 0 then announce_free(free) end
 end
 for _, range in ipairs(dead_ranges) do

@@ -36,7 +36,7 @@
 -- Every write runs this script, so it converts few numbers: see "Numbers" in engine/scripts.py.
 --
 -- KEYS     log state epochs producers times tail
--- OPTIONAL transactions open aborted stable outcome delayed delayed_batches unique
+-- OPTIONAL transactions open aborted stable outcome delayed delayed_batches unique held
 -- ARGV     topic_id copies non_replicas expiration_s producers_max replicas watermark_epoch watermark alone transaction
 -- REST     batch
 -- RETURNS  log_start leader_epoch log_end written replication_id result...
@@ -126,7 +126,7 @@ local due, due_ms
 if delayed then
   local due_batches
   due_ms = clock()
-  due, due_batches = due_records(delayed, delayed_batches, due_ms)
+  due, due_batches = take_due_records(delayed, delayed_batches, unique, held, log_start, due_ms)
   for _, batch in ipairs(due_batches) do ARGV[#ARGV + 1] = batch end
 end
 

@@ -8,11 +8,11 @@
 --   finished    or deleted
 --   changed     there is another leader epoch
 --
--- KEYS     state shares held due cancelled free
+-- KEYS     state shares held due cancelled free delayed unique
 -- ARGV     topic_id group action offset:int leader_epoch
 -- RETURNS  outcome
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock share_ranges allow_when_full
+-- USES     wrong_topic clock share_ranges delayed allow_when_full
 
 local id, local_start, first_offset, epoch = unpack(redis.call('HMGET', state, 'id', 'start', 'first', 'epoch'))
 if id ~= topic_id then return wrong_topic(id) end
@@ -52,6 +52,7 @@ if action == 'cancel' then
     share_flags = share_flags .. CANCELLED
   end
   redis.call('ZADD', cancelled, offset_string, offset_string)
+  release_follower(delayed, unique, held, offset, now)
   for _ = 1, RANGES_MAX do -- skip cancelled records, so that the next one shows how long the others wait
     if not redis.call('ZSCORE', cancelled, string.format('%.0f', next_offset)) then break end
     next_offset = next_offset + 1

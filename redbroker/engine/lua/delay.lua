@@ -11,6 +11,7 @@
 -- before its record is finished.
 --
 -- `until_start` has ids, separated by spaces. These records take their key over from one that a member has begun.
+-- They are appended only after that one is finished: see lib/delayed.lua.
 --
 -- KEYS     state shares held delayed delayed_batches unique free
 -- ARGV     topic_id group ended_id until_start
@@ -76,6 +77,7 @@ local function add_record(index, id, due_ms, delay_ms, unique_key, batch)
       local other_id, offset = string.match(entry, '^(%S+) (%-?%d+)')
       local is_taken = other_id and other_id ~= ended_id and (other_id == id or not is_free(tonumber(offset)))
       if is_taken and not takes_over(id, other_id, offset) then return other_id end
+      if is_taken then store_predecessor(state, unique, held, unique_key, offset) end
     end
     new_owners[unique_key] = id
     add_pair(keys_and_entries, unique_key, id .. ' -1')

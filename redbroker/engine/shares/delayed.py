@@ -196,6 +196,7 @@ class Delayed:
         """Store records as calls of `add` in this order would, and return their results. One script stores them all.
 
         The records whose ids are in `until_start` take their unique key over from a record that a member has begun.
+        They are appended only after the group has finished that record.
         """
         args: list[Argument] = [topic.hex, group, ended, " ".join(until_start)]
         for id, due_ms, delay_ms, unique, batch in records:
@@ -285,11 +286,19 @@ class Delayed:
             is_cancelled = await self._write(topic, "begin_unique", (key,), args)
         return not is_cancelled
 
-    async def has_begun(self, location: RecordLocation) -> bool:
-        """Return whether `begin` was called for an unfinished record with a unique key."""
-        key = self._partition_keys(location.topic, location.partition).unique
-        mark: bytes = await self._storage.call(key, "HGET", key, location.id) or b""
-        return mark.startswith(b"begun")
+    async def has_begun(self, location: RecordLocation, group: str) -> bool:
+        """Return whether `begin` was called for an unfinished record with a unique key, in an attempt that counts."""
+        keys = self._partition_keys(location.topic, location.partition)
+        share_keys = ShareKeys(self._prefix, TopicPartition(location.topic.name, location.partition), group)
+        return bool(await self._storage.run(script("has_begun"), (share_keys.held, keys.unique), (location.id,)))
+
+    async def release_awaited(self, awaited: RecordLocation, group: str, predecessor_offset: int) -> None:
+        """Let a record that has taken its key over from the one at `predecessor_offset` not wait for its end."""
+        topic, partition, id, _, unique = awaited
+        keys = self._partition_keys(topic, partition)
+        share_keys = ShareKeys(self._prefix, TopicPartition(topic.name, partition), group)
+        script_keys = share_keys.held, keys.delayed, keys.unique, share_keys.free
+        await self._write(topic, "release_awaited", script_keys, (predecessor_offset, unique, id))
 
     async def count(self, topic: Topic, partition: int) -> int:
         """Count the records of a partition that wait for their time."""

@@ -391,7 +391,7 @@ class ShareReader:
         missing_count = max_records - source.new_count
         try:
             for _ in range(APPENDS_MAX):
-                appended_count = await self._log.append_due(*source.share.topic_partition)
+                appended_count = await self._log.append_due(*source.share.topic_partition, source.share.keys.held)
                 missing_count -= appended_count
                 if appended_count < DUE_MAX or missing_count <= 0:
                     break

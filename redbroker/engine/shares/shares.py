@@ -326,7 +326,7 @@ class SharePartition:
         for acknowledgement in acknowledgements:
             args += acknowledgement  # its four fields
         script_keys = keys.state, keys.epochs, keys.shares, self.keys.held, self.keys.due, self.keys.free
-        reply = await self._shares.write(topic, "acknowledge", script_keys, args)
+        reply = await self._shares.write(topic, "acknowledge", (*script_keys, keys.delayed, keys.unique), args)
         # The reply has the positions of lost acknowledgements, counted from 1, and then the new dead letters.
         lost_indexes = [position - 1 for position in reply if isinstance(position, int)]
         if dead_ranges := [AcquiredRange._make(fields) for fields in reply[len(lost_indexes) :]]:
@@ -465,7 +465,8 @@ class SharePartition:
         """
         share_keys = self.keys
         keys = self.partition.keys
-        script_keys = keys.state, keys.shares, share_keys.held, share_keys.due, share_keys.cancelled, share_keys.free
+        group_keys = share_keys.held, share_keys.due, share_keys.cancelled, share_keys.free
+        script_keys = keys.state, keys.shares, *group_keys, keys.delayed, keys.unique
         args = self.partition.topic.hex, self.group, action, offset, leader_epoch
         reply = await self._shares.write(self.partition.topic, "change_record", script_keys, args)
         outcome: Outcome = reply.decode()

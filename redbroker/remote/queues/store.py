@@ -101,6 +101,8 @@ class RemoteStore:
     create = forward_to_worker(Calls.create)
     add = forward_to_worker(Calls.add)
     add_many = forward_to_worker(Calls.add_many)
+    compare_unique = forward_to_worker(Calls.compare_unique)
+    release_awaited = forward_to_worker(Calls.release_awaited)
     register = forward_to_worker(Calls.register)
     register_many = forward_to_worker(Calls.register_many)
     schedule = forward_to_worker(Calls.schedule)

@@ -334,7 +334,9 @@ async def test_changes_during_a_run_cause_one_more_run(engine: sa.Engine) -> Non
     async with shop.app.test() as t:
         shop.add(1, unique="u", unique_until="start")
         await t.advance(30)
-        assert shop.ran == [1, 2]
+        assert shop.ran == [1]
+        await t.advance(31)
+        assert shop.ran == [1, 1, 2]
 
 
 async def test_a_job_that_has_ended_before_it_was_registered_runs_once(
@@ -373,10 +375,8 @@ async def test_a_duplicate_of_another_function_warns(engine: sa.Engine, caplog: 
 
     async with shop.app.test() as t:
         await size.options(delay="1m", unique="u").send()
-        duplicate = shop.app.job(shop.add(1, unique="u"))
-        await duplicate.status()  # only the row names its function
+        shop.add(1, unique="u")
+        shop.add(2, unique="u")
         await t.settle()
-        await duplicate.status()
-        await duplicate.status()
     assert caplog.text.count("was not stored, because a job of") == 1
     assert "a job of echo was not stored, because a job of size had its unique key" in caplog.text

@@ -116,7 +116,7 @@ async def test_other_records_do_not_wait_for_one_that_cannot_be_appended(
     calls = 0
     append_due = engine.log.append_due
 
-    async def failing(topic: Topic, number: int) -> int:
+    async def failing(topic: Topic, number: int, held: bytes) -> int:
         nonlocal calls
         calls += 1
         if calls == 1:
@@ -143,7 +143,7 @@ async def test_an_append_that_fails_in_an_outage_is_logged_only_for_debugging(
     code: ErrorCode,
     level: str,
 ) -> None:
-    async def failing(topic: Topic, number: int) -> int:
+    async def failing(topic: Topic, number: int, held: bytes) -> int:
         raise KafkaError(code)
 
     monkeypatch.setattr(engine.log, "append_due", failing)
@@ -393,7 +393,7 @@ async def test_a_read_appends_as_many_due_records_as_it_can_lock(
     counts = []
     append_due = engine.log.append_due
 
-    async def counting(topic: Topic, number: int) -> int:
+    async def counting(topic: Topic, number: int, held: bytes) -> int:
         counts.append(await append_due(topic, number))
         return counts[-1]
 
@@ -413,7 +413,7 @@ async def test_records_of_earlier_appends_are_delivered_if_a_later_one_fails(
     calls = 0
     append_due = engine.log.append_due
 
-    async def failing(topic: Topic, number: int) -> int:
+    async def failing(topic: Topic, number: int, held: bytes) -> int:
         nonlocal calls
         calls += 1
         if calls == 2:

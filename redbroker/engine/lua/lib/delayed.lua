@@ -13,6 +13,18 @@
 -- again when the share group has finished the record. If a later record takes the key over before that, the first one
 -- is still found by its id: see begin_unique.lua.
 --
+-- When a record takes a key over (delay.lua), the record that had it becomes the key's *predecessor*. Whichever record
+-- has the key from then on is its *follower*. When that is due, append.lua postpones it, unless `held` shows that the
+-- predecessor is finished. So it is appended however the predecessor ends. The scripts that usually finish a record
+-- also release its follower, but only so that it need not wait for the next check.
+--
+-- `unique` has two entries for a predecessor. Their second word is its offset, so all versions delete them in the end.
+--
+--   " before <key>"        "<id of the postponed follower, or -> <offset> <the name of its group's `held`>"
+--   " key of <offset>"     "- <offset> <key>"
+--
+-- `followed` in the partition's state is the largest offset of a predecessor. Later records cost no lookup.
+--
 -- USES     share_ranges
 local DUE_MAX, DUE_BYTES = 200, 524288 -- after so many records or bytes, one call appends no more
 local APPENDED, KEPT_MS, EXPIRED_MAX = 1e15, 120000, 1000
@@ -59,6 +71,53 @@ local function with_number(batch, number)
   return string.sub(batch, 1, NUMBER_AT - 1) .. bytes .. string.sub(batch, NUMBER_AT + 4)
 end
 
+-- Stores that the record at an offset is the predecessor of a key.
+local function store_predecessor(state, unique, held, unique_key, offset)
+  local head = '- ' .. offset .. ' '
+  redis.call('HSET', unique, ' before ' .. unique_key, head .. held, ' key of ' .. offset, head .. unique_key)
+  local largest_offset = redis.call('HGET', state, 'followed') or -1
+  if offset + 0 > largest_offset + 0 then redis.call('HSET', state, 'followed', offset) end
+end
+
+-- Returns the id of the postponed follower of a key, and the offset and the `held` of its predecessor; or nil.
+local function load_predecessor(unique, unique_key)
+  return string.match(redis.call('HGET', unique, ' before ' .. unique_key) or '', '^(%S+) (%d+) (.*)$')
+end
+
+-- Postpones a due record if its key has an unfinished predecessor, and returns whether it has done so.
+-- `held` belongs to the caller's group, and may be nil. Another group cannot see the end of the predecessor.
+local function postpone_follower(delayed, unique, held, log_start, id, unique_key, now)
+  local RUNNING_CHECK_MS = 5000
+  local WAITING_CHECK_MS = 60000 -- in an outage, very many records can wait for a long time
+  local _, offset, stored_held = load_predecessor(unique, unique_key)
+  if not offset or offset + 0 < log_start then return false end
+  local check_ms = RUNNING_CHECK_MS
+  if held == stored_held then
+    local stored_range = redis.call('ZREVRANGEBYSCORE', held, offset, '-inf', 'LIMIT', '0', '1')[1]
+    if not stored_range then return false end
+    local _, last, _, _, owner = read_range(stored_range)
+    if last < offset + 0 then return false end
+    if owner == FREE then check_ms = WAITING_CHECK_MS end
+  end
+  redis.call('HSET', unique, ' before ' .. unique_key, id .. ' ' .. offset .. ' ' .. stored_held)
+  redis.call('ZADD', delayed, string.format('%.0f', now + check_ms), id .. unique_key)
+  return true
+end
+
+-- Lets no record wait for the one at an offset any more. Returns whether a follower has become due.
+local function release_follower(delayed, unique, held, offset, now)
+  local key_field = string.format(' key of %d', offset)
+  local unique_key = string.match(redis.call('HGET', unique, key_field) or '', '^%S+ %d+ (.*)$')
+  if not unique_key then return false end
+  local follower_id, stored_offset, stored_held = load_predecessor(unique, unique_key)
+  if tonumber(stored_offset or -1) ~= offset or stored_held ~= held then return false end
+  redis.call('HDEL', unique, key_field, ' before ' .. unique_key)
+  local follower = follower_id .. unique_key
+  if not redis.call('ZSCORE', delayed, follower) then return false end
+  redis.call('ZADD', delayed, string.format('%.0f', now), follower)
+  return true
+end
+
 -- Returns whether a due record belongs before another one in the log.
 local function is_earlier(record, other)
   if record.due_ms ~= other.due_ms then return record.due_ms < other.due_ms end
@@ -67,19 +126,23 @@ local function is_earlier(record, other)
 end
 
 -- Returns the members of `delayed` that are due, and their batches, by due time and number.
-local function due_records(delayed, delayed_batches, now)
+-- It postpones those that must wait for another record with their unique key.
+local function take_due_records(delayed, delayed_batches, unique, held, log_start, now)
   local due = redis.call('ZRANGEBYSCORE', delayed, '-inf', now, 'WITHSCORES', 'LIMIT', 0, DUE_MAX)
   local records = {}
   local bytes = 0
   for i = 1, #due, 2 do
     local member = due[i]
-    local batch = redis.call('HGET', delayed_batches, string.sub(member, 1, ID))
+    local id = string.sub(member, 1, ID)
+    local unique_key = string.sub(member, ID + 1)
+    local is_postponed = unique_key ~= '' and postpone_follower(delayed, unique, held, log_start, id, unique_key, now)
+    local batch = not is_postponed and redis.call('HGET', delayed_batches, id)
     if batch then
       local number = struct.unpack('>i4', batch, NUMBER_AT)
       records[#records + 1] = {member = member, batch = batch, due_ms = tonumber(due[i + 1]), number = number, rank = i}
       bytes = bytes + #batch
       if bytes >= DUE_BYTES then break end
-    else
+    elseif not is_postponed then
       redis.call('ZREM', delayed, member) -- Redis has evicted the batches
     end
   end
@@ -108,7 +171,7 @@ local function count_delayed(delayed, now)
 end
 
 -- Removes records from `delayed` after they were appended to the log, and stores the offsets of those with a unique
--- key. `members` come from `due_records`, and `offsets` has the offset of each.
+-- key. `members` come from `take_due_records`, and `offsets` has the offset of each.
 local function remove_due(delayed, delayed_batches, unique, members, offsets, now)
   local ids = {}
   local fields = {} -- for `unique`: names and values

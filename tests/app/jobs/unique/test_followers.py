@@ -1,0 +1,178 @@
+"""With `unique_until="start"`, the waiting job of a key starts after the running one has ended, however that ends."""
+
+import asyncio
+import random
+from typing import Any
+
+import pytest
+
+from redbroker import RedBroker, Retry
+from redbroker.jobs.emptying import skip_waiting
+from tests.support.remote_engines import redirect
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+UNTIL_START: Any = {"unique": "page", "unique_until": "start"}
+
+
+class Index:
+    """An app whose job "failing" has two attempts, ten minutes apart."""
+
+    def __init__(self, **queue_options: Any) -> None:
+        self.app = RedBroker()
+        self.queue = self.app.queue("index", retry=Retry(attempts=2, backoff_s="10m"), **queue_options)
+        self.started: list[str] = []
+
+        @self.queue.function(result=True)
+        async def update(name: str) -> None:
+            self.started.append(name)
+            if name == "failing":
+                raise ValueError("as planned")
+
+        self.update = update.options(**UNTIL_START)
+
+    async def hold_follower(self, t: Any) -> Any:
+        """Leave a job that waits for its retry, and its follower. Return the first."""
+        first = await self.update.send("failing")
+        await t.settle()
+        assert (await self.update.send("follower")).is_new
+        await t.advance(70)
+        assert not (await self.update.send("duplicate")).is_new
+        assert self.started == ["failing"]
+        return first
+
+
+@pytest.mark.parametrize("through_worker", [False, True])
+async def test_runs_of_a_key_never_overlap_and_the_last_change_wins(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, through_worker: bool
+) -> None:
+    if through_worker:
+        redirect(monkeypatch, valkey, kafka=None)
+    draw = random.Random(1)
+    versions = dict.fromkeys("abc", 0)
+    indexed = dict(versions)
+    running: list[str] = []
+    overlaps = []
+
+    async def update(page: str) -> None:
+        if page in running:
+            overlaps.append(page)
+        running.append(page)
+        version = versions[page]
+        await asyncio.sleep(draw.uniform(0, 0.1))
+        running.remove(page)
+        if draw.random() < 0.2:
+            raise ValueError("as planned")
+        indexed[page] = version
+
+    apps = [RedBroker(valkey.url), RedBroker(valkey.url)]
+    functions = [app.queue("index", retry=Retry(attempts=10, backoff_s=0.01)).function(update) for app in apps]
+    async with apps[0], apps[1]:
+        for _ in range(100):
+            page = draw.choice("abc")
+            versions[page] += 1
+            await draw.choice(functions).options(unique=page, unique_until="start").send(page)
+            await asyncio.sleep(0.005)
+        assert not overlaps
+        await until(lambda: indexed == versions and not running)
+    assert not overlaps
+
+
+@pytest.mark.parametrize("dlq", [True, False])
+async def test_a_follower_waits_for_the_last_attempt(dlq: bool) -> None:
+    index = Index(dlq=dlq)
+    async with index.app.test() as t:
+        await index.hold_follower(t)
+        await index.update.options(unique="other").send("other key")
+        await t.advance("15m")
+        assert index.started == ["failing", "other key", "failing", "follower"]
+
+
+async def test_a_follower_starts_at_once_when_its_predecessor_is_cancelled() -> None:
+    index = Index()
+    async with index.app.test() as t:
+        first = await index.hold_follower(t)
+        assert await first.cancel()
+        await t.settle()
+        assert index.started == ["failing", "follower"]
+
+
+@pytest.mark.parametrize("way", ["emptied", "moved"])
+async def test_a_follower_starts_when_its_predecessor_has_vanished(way: str) -> None:
+    index = Index()
+    async with index.app.test() as t:
+        await index.hold_follower(t)
+        topic = t.engine.topics.all()["index"]
+        if way == "emptied":
+            await skip_waiting(t.engine, topic, 0, "index")
+        else:  # this releases no follower, as with an acknowledgement of 0.10.0
+            await t.engine.shares.of(topic, 0, "index").move(1)
+        await t.advance(60)
+        assert index.started == ["failing", "follower"]
+
+
+@pytest.mark.parametrize("options", [{}, {"every": "1m", "skip_if_busy": True, "unique_until": "end"}])
+async def test_the_job_after_a_cancelled_follower_waits_too(options: Any) -> None:
+    index = Index()
+    async with index.app.test() as t:
+        first = await index.hold_follower(t)
+        assert await index.queue.cancel("page")
+        await index.update.options(**options).send("next")
+        await t.advance(130)
+        assert index.started == ["failing"]
+        await first.cancel()
+        await t.settle()
+        assert index.started == ["failing", "next"]
+
+
+async def test_another_group_that_reads_the_topic_does_not_start_a_follower() -> None:
+    index = Index()
+    async with index.app.test() as t:
+        await index.update.send("failing")
+        await t.settle()
+        async with t.backlog():
+            await index.update.send("follower")
+            topic = t.engine.topics.all()["index"]
+            assert not await t.engine.log.append_due(topic, 0, t.engine.shares.of(topic, 0, "audit").keys.held)
+        await t.advance("15m")
+        assert index.started == ["failing", "failing", "follower"]
+
+
+async def test_a_job_that_sends_itself_needs_no_time_to_pass() -> None:
+    app = RedBroker()
+    queue = app.queue("index")
+    ended = []
+
+    @queue.function(result=True)
+    async def read_page() -> None:
+        await asyncio.sleep(0.01)
+
+    @queue.function
+    async def crawl(page: int) -> None:
+        if page < 3:
+            await crawl.options(**UNTIL_START).send(page + 1)
+            await (await read_page.send()).result()  # a wait for another job does not release the follower
+        ended.append(page)
+
+    async with app.test() as t:
+        await crawl.options(**UNTIL_START).send(1)
+        await t.settle()
+        assert ended == [1, 2, 3]
+
+
+@pytest.mark.parametrize("way", ["thread", "own process", "through worker"])
+async def test_a_job_can_wait_for_its_follower(valkey: Server, monkeypatch: pytest.MonkeyPatch, way: str) -> None:
+    if way == "through worker":
+        redirect(monkeypatch, valkey, kafka=None)
+    app = RedBroker(valkey.url)
+
+    @app.queue("index", concurrency=4).function(result=True, own_process=way == "own process")
+    def count(depth: int) -> int:
+        if depth == 0:
+            return 0
+        return int(count.options(**UNTIL_START).blocking.send(depth - 1).result()) + 1
+
+    async with app:
+        sent = await count.options(**UNTIL_START).send(2)
+        assert await sent.result() == 2
