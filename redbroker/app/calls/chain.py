@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 
 T = TypeVar("T")
+R = TypeVar("R")
 
 RESERVED_NAMES = frozenset(RESERVED_HEADERS)
 
@@ -80,12 +81,12 @@ class Chain:
 
     async def run_attempt(
         self,
-        work: Callable[[T, Any], Awaitable[None]],
+        work: Callable[[T, Any], Awaitable[R]],
         subject: T,
         record: ConsumerRecord,
         job_attempt: int | None = None,
         batch: Sequence[ConsumerRecord] = (),
-    ) -> None:
+    ) -> R:
         """Await `work(subject, span)` with the log fields of a record, in a tracing span for it or for its `batch`.
 
         `subject` is passed to `work` unchanged, and `span` is None if no span is needed. `job_attempt` is the attempt

@@ -1,4 +1,4 @@
-"""Locks jobs of one queue whenever this process has room for them, and passes them to the executor.
+"""Locks jobs of one queue whenever this process has room for them, and passes them to the dispatcher.
 
 A process locks only jobs that it can start soon: as many as it runs at once, and as many more as it has lately finished
 in `SOON_S`. These additional jobs are the prefetch.
@@ -25,16 +25,13 @@ from redbroker.engine.shares.reader import Delivery, ShareRules
 from redbroker.jobs.levels import PriorityOrder
 
 if TYPE_CHECKING:
-    from redbroker.app.jobs.executor import JobExecutor
-    from redbroker.app.jobs.job_processor import JobProcessor
-    from redbroker.app.jobs.limits.limiter import Limiter
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.locks import JobLocks
     from redbroker.app.jobs.membership import ShareMembership
     from redbroker.app.jobs.options import QueueOptions
-    from redbroker.app.jobs.outages.job_outages import JobOutages
     from redbroker.app.jobs.records import BatchDecoder
     from redbroker.app.jobs.reporter import Reporter
+    from redbroker.app.jobs.starting.dispatcher import Dispatcher
     from redbroker.client.clock import Clock
     from redbroker.engine.metadata.topic import Topic
     from redbroker.jobs.store import OnDead, QueueStore
@@ -45,8 +42,6 @@ SOON_S = 0.1
 """The prefetched jobs should all start within this time."""
 PREFETCH_MAX = 5_000
 """How many jobs can wait in this process."""
-RESTING_MAX = 1_000_000
-"""So many jobs of a partition can wait for an outage before they hold up newer ones."""
 READ_BYTES = 4 << 20
 READ_WAIT_S = 60.0
 ERROR_BACKOFF_S = 0.5
@@ -96,12 +91,9 @@ class JobFetcher:
         membership: ShareMembership,
         decoder: BatchDecoder,
         locks: JobLocks,
-        executor: JobExecutor,
-        processor: JobProcessor,
+        dispatcher: Dispatcher,
         reporter: Reporter,
         on_dead: OnDead,
-        limiter: Limiter | None,
-        outages: JobOutages,
     ) -> None:
         self._queue = queue
         self._store = store
@@ -109,11 +101,8 @@ class JobFetcher:
         self._membership = membership
         self._decoder = decoder
         self._locks = locks
-        self._executor = executor
-        self._processor = processor
+        self._dispatcher = dispatcher
         self._reporter = reporter
-        self._limiter = limiter
-        self._outages = outages
         self._parked_count = 0  # how many jobs of the last read were parked at once, or put back for an outage
         self._now_s = asyncio.get_running_loop().time
         self._rules = ShareRules(locks.limits, committed=True)
@@ -122,9 +111,6 @@ class JobFetcher:
         self._partitions_by_level: list[list[tuple[Topic, int]]] = [[] for _ in queue.levels]
         self._reads_by_level = Counter[int]()
         self._priority_order = PriorityOrder(len(queue.levels))
-        self._suspect_job: LockedJob | None = None
-        """A job in its last attempt whose process has died before. It may kill this one, too: so until it is finished,
-        this process locks no other jobs, which would lose an attempt."""
         self._wakeup = Wakeup()
         self._read_lock = asyncio.Lock()
         self._refresh_due_s = self._now_s() + locks.limits.call_interval_s
@@ -156,7 +142,7 @@ class JobFetcher:
 
     async def run(self, is_stopping: Callable[[], bool]) -> None:
         """Lock jobs whenever there is room for some, until `is_stopping` returns True."""
-        executor = self._executor
+        dispatcher = self._dispatcher
         prefetch = Prefetch(self._now_s())
         while not is_stopping():
             if self._locks.is_catching_up:
@@ -167,15 +153,13 @@ class JobFetcher:
                 continue
             # With Apache Kafka, nothing is prefetched: there, a job that is returned has had an attempt.
             if not self._store.has_only_kafka_apis:
-                prefetch.update(executor.ended_count, self._now_s())
-            capacity = executor.concurrency + prefetch.size
+                prefetch.update(dispatcher.ended_count, self._now_s())
+            capacity = dispatcher.concurrency + prefetch.size
             # Read again when half of the prefetch is used up, or without prefetch, when one slot is free.
-            executor.refill_threshold = capacity - max(1, prefetch.size // 2)
-            held_count = len(executor.jobs.running) + len(executor.jobs.waiting)
-            max_jobs = capacity - held_count if self._outages.can_start_any else 0
-            if self._limiter is not None:
-                max_jobs = self._limiter.count_lockable(max_jobs)
-            self._has_room = held_count <= executor.refill_threshold and max_jobs > 0 and not self._holds_suspect_job()
+            dispatcher.refill_threshold = capacity - max(1, prefetch.size // 2)
+            held_count = len(dispatcher.jobs.running) + len(dispatcher.jobs.waiting)
+            max_jobs = dispatcher.count_wanted(capacity - held_count)
+            self._has_room = held_count <= dispatcher.refill_threshold and max_jobs > 0
             if not self._has_room:
                 await self._wait_for_room()
                 continue
@@ -196,24 +180,24 @@ class JobFetcher:
 
     def _can_search(self) -> bool:
         """Return whether a lent slot is free, and nothing else keeps jobs from starting."""
-        if not self._executor.lent_slots.count_free() or self._is_paused or self._holds_suspect_job():
-            return False
-        return self._outages.can_start_any and (self._limiter is None or self._limiter.count_lockable(1) > 0)
+        return bool(
+            self._dispatcher.lent_slots.count_free() and not self._is_paused and self._dispatcher.count_wanted(1)
+        )
 
     async def _search(self) -> None:
         """Lock jobs once for the lent slots, and wait until the next read is due, or a job waits or ends."""
-        executor = self._executor
-        pace = executor.search_pace
-        executor.has_room.clear()
+        dispatcher = self._dispatcher
+        pace = dispatcher.search_pace
+        dispatcher.has_room.clear()
         self._has_room = True
-        max_jobs = executor.lent_slots.count_free() + pace.extra_jobs
+        max_jobs = dispatcher.lent_slots.count_free() + pace.extra_jobs
         async with self._read_lock:
             with self._locks.reading():
                 await self._lock_jobs(max_jobs, is_search=True)
-        pace.end_read(executor.lent_slots.longest_awaited_id)
+        pace.end_read(dispatcher.lent_slots.longest_awaited_id)
         with contextlib.suppress(TimeoutError):
             async with timeout(pace.delay_s):
-                await executor.has_room.wait()
+                await dispatcher.has_room.wait()
 
     def wake(self) -> None:
         """End the wait for new jobs, so that `run` checks its conditions again."""
@@ -235,20 +219,9 @@ class JobFetcher:
             topic_partitions = [(topic, partition) for topic, partition in partitions if topic.name == name]
             self._partitions_by_level.append(topic_partitions)
 
-    def _holds_suspect_job(self) -> bool:
-        """Return whether this process has an unfinished job that may kill it. Meanwhile, it locks no other jobs.
-
-        A job is suspect if its previous lock expired, as when its process dies, and this attempt can be its last. One
-        that waits for a result may need other jobs.
-        """
-        job = self._suspect_job
-        if job is None or not job.is_locked:
-            return False
-        return not self._executor.lent_slots.is_lender(job)
-
     async def _wait_for_room(self) -> None:
         """Wait until jobs have finished, or a limit has room. Meanwhile, count the waiting jobs for `health`."""
-        has_room = self._executor.has_room
+        has_room = self._dispatcher.has_room
         has_room.clear()
         while not has_room.is_set():
             try:
@@ -278,25 +251,20 @@ class JobFetcher:
         errors = list[KafkaError]()
         # Jobs that wait for another version of the app, or for the end of an outage, are put back. They must not
         # block other jobs. So the limit of jobs in flight is raised, and `_prepare_read` prefers new jobs.
-        put_back_count = RESTING_MAX if self._outages.resting.functions else self._processor.unknown_job_count
+        put_back_count = self._dispatcher.count_resting()
         self._set_in_flight_max(self._locks.limits.in_flight_max + put_back_count)
         for level in self._priority_order.choose_order():
             partitions = self._prepare_read(level, puts_jobs_back=put_back_count > 0 or is_parking or is_search)
             read_began_s = self._clock.now_s()
             deliveries = await self._read(partitions, max_jobs - locked_count)
             self._note_read_errors(partitions, deliveries)
-            earlier_count = self._outages.resting.added_count
             for (topic, partition), delivery in zip(partitions, deliveries, strict=True):
                 if isinstance(delivery, KafkaError):
                     errors.append(delivery)
                 elif delivery.ranges:
                     locked_count += delivery.records
-                    await self._enqueue_jobs(topic, partition, delivery, read_began_s)
-            if locked_count:  # start them now, because a quota can delay the next read
-                self._locks.has_locks.set()
-                self._reporter.has_activity.set()
-                self._executor.start_waiting_jobs()
-                self._parked_count += self._outages.resting.added_count - earlier_count
+                    jobs = self._add_jobs(topic, partition, delivery, read_began_s)
+                    self._parked_count += await self._dispatcher.accept(jobs)
             if locked_count >= max_jobs:
                 break
         if self._failed_partitions and not self._store.has_only_kafka_apis:
@@ -378,18 +346,11 @@ class JobFetcher:
             log.warning("Queue %s: reading failed, and is repeated: %s", self._queue.name, error)
         await asyncio.sleep(ERROR_BACKOFF_S)
 
-    async def _enqueue_jobs(self, topic: Topic, partition: int, delivery: Delivery, read_began_s: float) -> None:
-        """Add the jobs that a read has locked to the executor's waiting jobs, unless they are parked.
-
-        A job is suspect if its last lock has expired and this attempt can be its last: it may have killed its process.
-        It goes to the front. If this process holds a suspect job already, it is returned to the queue instead.
-        """
+    def _add_jobs(self, topic: Topic, partition: int, delivery: Delivery, read_began_s: float) -> list[LockedJob]:
+        """Decode the jobs that a read has locked, and begin to keep their locks. Return those that are new here."""
         share = self.reader.share(topic, partition)
         locked_partition = None
-        waiting = self._executor.jobs.waiting
         jobs = []
-        # `alone_from` is the lowest attempt number that can be a job's last. For job queues, it is never None.
-        first_suspect_attempt = self._locks.limits.alone_from or 0
         now_s = self._now_s()
         for record, acquired in self._decoder.iter_locked_records(topic.name, partition, delivery):
             if locked_partition is None or locked_partition.leader_epoch != record.leader_epoch:
@@ -401,21 +362,7 @@ class JobFetcher:
                 continue
             if acquired.expired:
                 self.expired_count += 1
-            is_suspect = acquired.expired and acquired.attempts >= first_suspect_attempt
-            if not is_suspect:
-                jobs.append(job)
-            elif self._holds_suspect_job():
-                job.finish("return")
-            else:
-                self._suspect_job = job
-                waiting.appendleft(job)
-        if self._limiter is not None:
-            self._locks.has_locks.set()
-            if self._outages.paces:  # jobs that wait for an outage must not stand in line before newer ones
-                jobs = [job for job in jobs if self._executor.admit(job)]
-            try:
-                self._parked_count += await self._limiter.line_up(jobs)
-            finally:  # at a stop, the waiting jobs are returned
-                waiting += (job for job in jobs if job.is_locked)
-        else:
-            waiting += jobs
+            jobs.append(job)
+        self._locks.has_locks.set()
+        self._reporter.has_activity.set()
+        return jobs

@@ -36,6 +36,7 @@ from redbroker.app.jobs.reporter import NO_ERROR
 from redbroker.app.jobs.sets.job_set import find_set_of_job
 from redbroker.app.jobs.sets.keeper import SetKeeper
 from redbroker.app.jobs.signature import Signature, UnknownCall
+from redbroker.app.jobs.starting.start_rule import GiveBack
 from redbroker.app.jobs.worker import ONLY
 from redbroker.app.retries import UNLIMITED_ATTEMPTS, USUAL_ATTEMPTS_MAX, Retry
 from redbroker.base.durations import JOB_WAIT_MS_MAX
@@ -234,10 +235,10 @@ class JobProcessor:
         await self.endings.expire(job.record, attempt, UNKNOWN_FUNCTION if function is None else function)
         job.finish()
 
-    async def process(self, job: LockedJob, span: Any, start_by_s: float = math.inf) -> None:
+    async def process(self, job: LockedJob, span: Any, start_by_s: float = math.inf) -> GiveBack | None:
         """Decode a job, call its function, and finish the job: as succeeded, for a retry, or as a dead letter.
 
-        If an outage has caused a failure, the job goes back instead, and loses no attempt.
+        If the job should go back without losing an attempt, as in an outage, return that instead of finishing it.
 
         This does not wait for the job's acknowledgement, which is sent in the background. `span` is the tracing span of
         the attempt, or None. Raises KafkaError if the dead letter or the state cannot be stored, and TemplateError if
@@ -255,32 +256,31 @@ class JobProcessor:
             callee, value = self._decode(record)
         except Exception as error:
             error.__traceback__ = None  # it contains none of the user's code
-            await self._handle_undecodable(job, attempt, error)
-            return
+            return await self._handle_undecodable(job, attempt, error)
         handler = self._apply_time_limits(callee, record) if TIME_LIMITS_HEADER in header_names else callee.handler
         handler.check_threads()
         is_in_set = attempt is not None and SET_HEADER in header_names
         if is_in_set and not await self._admit_member(job, attempt, callee.retry):
-            return
+            return None
         if attempt is not None and job.attempt > 1 and await self._is_stored_as_expired(record):
             await self.endings.end(record, "expired")
             job.finish()
-            return
+            return None
         if attempt is not None and not await attempt.begin(min(job.attempt, callee.retry.attempts)):
             await self.endings.end(job.record, "cancelled")
             job.finish()
-            return
+            return None
         if job.attempt > callee.retry.attempts:
             # The last allowed attempt has no stored outcome, for example because its process died.
             await self._handle_unfinished(job, attempt, callee.retry)
-            return
+            return None
         if attempt is not None:
             self._warn_if_cancel_expired(record)
         if job.is_overdue():
             await job.confirm_lock()
         if EXPIRES_HEADER in header_names and self.has_expired(job):  # the requests so far may have waited for Redis
             await self.expire(job)
-            return
+            return None
         context = None
         if handler.needs_context:
             context = Job(record, job.attempt, callee.name, is_last_attempt=job.attempt >= callee.retry.attempts)
@@ -292,8 +292,7 @@ class JobProcessor:
         if began_s >= start_by_s:
             if attempt is not None:
                 await attempt.store_returned()
-            job.finish("return")
-            return
+            return GiveBack()
         call = self._outages.watch.begin_call(callee.name)
         earlier_skip_count = self._counts.inbox_skipped
         try:
@@ -308,18 +307,17 @@ class JobProcessor:
             self._keep_from_expiring(job, callee.retry)
             raise
         except TemplateError:
-            job.finish("return")  # the function has not begun, so the job goes back without losing an attempt
-            raise
+            raise  # it is no failure of the job
         except Exception as error:
             duration_s = self._now_s() - began_s
             if callee.signature is not None:
                 callee.signature.add_advice(error)
             record_error(span, error)
-            if await self._put_back_for_outage(job, attempt, callee, call, error):
-                return
+            if give_back := await self._excuse_for_outage(job, attempt, callee, call, error):
+                return give_back
             callee.stats.add(duration_s, failed=True)
             await self._handle_failure(job, attempt, callee.retry, error)
-            return
+            return None
         callee.stats.add(self._now_s() - began_s)
         if self._outages.paces:
             is_skipped = self._counts.inbox_skipped != earlier_skip_count  # that does not show that an outage is over
@@ -334,6 +332,7 @@ class JobProcessor:
         else:
             self._counts.handled += 1  # all that `end` would do for a job without `result=`
         job.finish()
+        return None
 
     async def _admit_member(self, job: LockedJob, attempt: Attempt | None, retry: Retry) -> bool:
         """Return whether a job of a set may run. If it has ended before, or its set is cancelled, finish it instead."""
@@ -368,17 +367,17 @@ class JobProcessor:
         if retry.attempts != 1 or self.has_expired(job):  # its only attempt is kept while it can still start in time
             job.finish("release")
 
-    async def _put_back_for_outage(
+    async def _excuse_for_outage(
         self, job: LockedJob, attempt: Attempt | None, callee: Callee, call: Call, error: Exception
-    ) -> bool:
-        """Return True if a job that has failed waits for the end of an outage, and so uses no attempt."""
+    ) -> GiveBack | None:
+        """Return how a job that has failed waits for the end of an outage, or None if it has used an attempt."""
         delay_s = await self._outages.excuse(job, callee.name, call, error, callee.retry)
         if delay_s is None:
-            return False
+            return None
         is_cancelled = attempt is not None and await attempt.store_returned()
-        if not is_cancelled:
-            self._outages.put_back(job, callee.name, delay_s)
-        return not is_cancelled
+        if is_cancelled:
+            return None
+        return GiveBack(self._outages.add_resting(job, callee.name, delay_s))
 
     def _create_attempt(self, job: LockedJob) -> Attempt:
         """Return the object that stores the state of a job with `result=`, for as long as this process has its lock."""
@@ -446,7 +445,7 @@ class JobProcessor:
             )
         return callee, callee.signature.decode(value)
 
-    async def _handle_undecodable(self, job: LockedJob, attempt: Attempt | None, error: Exception) -> None:
+    async def _handle_undecodable(self, job: LockedJob, attempt: Attempt | None, error: Exception) -> GiveBack | None:
         """Handle a job that cannot be decoded: put it back for another version of the app, or count a failed attempt.
 
         The job is put back if this process lacks its function or the arguments do not fit (`UnknownCall`). During a
@@ -457,12 +456,11 @@ class JobProcessor:
             and not self._store.has_only_kafka_apis
             and self._may_be_known_soon(job, str(error))
         ):
-            self._return_unknown_job(job, str(error))
-            return
+            return self._postpone_unknown_job(job, str(error))
         if attempt is not None and not await attempt.begin(job.attempt):
             await self.endings.end(job.record, "cancelled")
             job.finish()
-            return
+            return None
         # Add the failure to the statistics of the job's function, if the value names one that this process has.
         with contextlib.suppress(ValueError, KeyError, TypeError):
             callee = self._single_callee or self._callees[parse_function_name(job.record.value)]
@@ -471,6 +469,7 @@ class JobProcessor:
         if retry.attempts > USUAL_ATTEMPTS_MAX:  # further attempts would not make the job readable
             retry = dataclasses.replace(retry, attempts=USUAL_ATTEMPTS_MAX)
         await self._handle_failure(job, attempt, retry, error)
+        return None
 
     def _warn_if_cancel_expired(self, record: ConsumerRecord) -> None:
         """Log a warning if a job is so old that Redis may have forgotten its cancellation.
@@ -482,8 +481,8 @@ class JobProcessor:
         message = "Queue %s: job %.100s starts more than 30 days after its time. A cancellation may have expired."
         self._old_jobs_log.add("old job", logging.WARNING, message, self._queue.name, read_job_id(record))
 
-    def _return_unknown_job(self, job: LockedJob, reason: str) -> None:
-        """Put a job that this process cannot call back into the queue, with a delay. The job loses no attempt.
+    def _postpone_unknown_job(self, job: LockedJob, reason: str) -> GiveBack:
+        """Count a job that this process cannot call, and return with which delay it goes back.
 
         The delay grows by a second for each thousand such jobs, so that very many of them leave time for the others.
         """
@@ -492,7 +491,7 @@ class JobProcessor:
         # Round down to whole seconds, because neighbouring jobs with the same delay are stored together.
         extra_delay_ms = self._unknown_job_count // 1000 * 1000
         self._reporter.note_error(job, reason)
-        job.finish("return", min(UNKNOWN_DELAY_MS + extra_delay_ms, UNKNOWN_DELAY_MS_MAX))
+        return GiveBack(min(UNKNOWN_DELAY_MS + extra_delay_ms, UNKNOWN_DELAY_MS_MAX))
 
     def _may_be_known_soon(self, job: LockedJob, reason: str) -> bool:
         """Return whether a job that this process cannot call should wait for another version of the app.

@@ -1,11 +1,10 @@
 """Runs the worker of one queue: creates its parts, starts their tasks, and stops them in the right order.
 
-    JobFetcher ──► JobExecutor: waiting ──► running, at most `concurrency` ──► finished
-        ▲                                                                         │
-        └─────────────────────────── room for more jobs ◄─────────────────────────┘
+    JobFetcher ──► Dispatcher: start, hold or give back ──► JobExecutor ──► JobProcessor ──► finished
+        ▲                                                                                       │
+        └───────────────────────────────── room for more jobs ◄─────────────────────────────────┘
 
-Meanwhile, `JobLocks` renews the locks of the waiting and running jobs. If the queue has limits, `Limiter` decides
-which jobs may start. `JobOutages` puts jobs back while something that they need is away.
+Meanwhile, `JobLocks` renews the locks of the waiting and running jobs.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from redbroker.app.calls.labels import build_own_label, format_function_names
 from redbroker.app.calls.outage_reporter import OutageReporter
 from redbroker.app.calls.runner import Runner
 from redbroker.app.jobs.dead_jobs import DeadJobs
-from redbroker.app.jobs.executor import HeldJobs, JobExecutor
+from redbroker.app.jobs.executor import JobExecutor
 from redbroker.app.jobs.fetcher import JobFetcher
 from redbroker.app.jobs.finished_jobs import FinishedJobs
 from redbroker.app.jobs.job_processor import JobProcessor
@@ -38,6 +37,8 @@ from redbroker.app.jobs.outages.job_outages import JobOutages
 from redbroker.app.jobs.records import BatchDecoder
 from redbroker.app.jobs.reporter import LimitReporter, Reporter
 from redbroker.app.jobs.scheduler import Scheduler
+from redbroker.app.jobs.starting.dispatcher import Dispatcher
+from redbroker.app.jobs.starting.held_jobs import HeldJobs
 from redbroker.app.jobs.stores import get_queue_store
 from redbroker.app.jobs.worker import ONLY
 from redbroker.base.background import cancel_and_wait
@@ -164,7 +165,8 @@ class QueueRunner(Runner):
                 concurrency=worker.concurrency,
                 waiting=self._jobs.waiting,
                 find_function=processor.find_function,
-                on_room=lambda: self._executor.has_room.set(),
+                on_room=lambda: self._dispatcher.has_room.set(),
+                on_refused=lambda jobs: self._dispatcher.note_refused(jobs),
             )
         self._removed_limits = None
         unlimited_functions = [name for name in worker.targets if name != WHOLE_QUEUE and name not in limits]
@@ -186,20 +188,29 @@ class QueueRunner(Runner):
             counts=self._chain.counts,
             find_function=processor.find_function,
             is_at_limit=lambda: self._limiter is not None and self._limiter.is_at_limit,
-            on_new_wait=lambda: self._executor.offer_lent_slots(),
+            on_new_wait=lambda: self._dispatcher.offer_lent_slots(),
+        )
+        attempts_max, alone_from = worker.attempt_limits
+        self._dispatcher: Dispatcher = Dispatcher(
+            self._jobs,
+            lambda job: self._executor.run_job(job),
+            concurrency=worker.concurrency,
+            suspect_from=alone_from,
+            lent_slots=self._lent_slots,
+            search_pace=SearchPace(clock),
+            processor=processor,
+            limiter=self._limiter,
+            outages=self._job_outages,
         )
         self._executor: JobExecutor = JobExecutor(
             queue,
             worker,
             store,
-            jobs=self._jobs,
-            lent_slots=self._lent_slots,
-            search_pace=SearchPace(clock),
+            dispatcher=self._dispatcher,
             chain=self._chain,
             processor=processor,
             supervisor=self._supervisor,
             limiter=self._limiter,
-            outages=self._job_outages,
         )
         firm_attempts = worker.collect_firm_attempts(queue.limit, queue.has_explicit_lock)
         self._firm_locks = FirmLocks(firm_attempts, processor.find_function)
@@ -211,7 +222,7 @@ class QueueRunner(Runner):
             engine,
             clock,
             member_id=member_id,
-            limits=queue.build_share_limits(*worker.attempt_limits, firm_from),
+            limits=queue.build_share_limits(attempts_max, alone_from, firm_from),
             running_attempts=processor.running_attempts,
             cancel_task=self._jobs.cancel_task,
             may_have_lost=self._membership.presence.may_have_lost,
@@ -226,12 +237,9 @@ class QueueRunner(Runner):
             membership=self._membership,
             decoder=decoder,
             locks=self._locks,
-            executor=self._executor,
-            processor=processor,
+            dispatcher=self._dispatcher,
             reporter=self.reporter,
             on_dead=self._dead_jobs.start_burying,
-            limiter=self._limiter,
-            outages=self._job_outages,
         )
         self._schedulers: list[Scheduler] = []
         if not store.has_only_kafka_apis:  # Apache Kafka has no schedules
@@ -406,7 +414,7 @@ class QueueRunner(Runner):
         """Return whether no more jobs can start now, because `concurrency` is reached or none is due."""
         if self._limiter is not None and self._limiter.has_requests:
             return False
-        if len(self._jobs.running) >= self._executor.concurrency:
+        if len(self._jobs.running) >= self._dispatcher.concurrency:
             return True
         if self._job_outages.is_probing:
             return False
@@ -417,14 +425,14 @@ class QueueRunner(Runner):
 
     async def is_settled(self) -> bool:
         """Return whether all jobs that are due are finished and acknowledged."""
-        ended_before = self._executor.ended_count
+        ended_before = self._dispatcher.ended_count
         sets = self._sets if self._membership.has_joined else None
         if sets is not None and await sets.check_all_in_test(require_redis(self._engine)):
             return False
         if self._jobs.running or not await self.has_started_all():
             return False
         # The check has awaited, so it counts only if no job has begun or ended meanwhile.
-        if self._jobs.running or self._executor.ended_count != ended_before:
+        if self._jobs.running or self._dispatcher.ended_count != ended_before:
             return False
         is_storing_dead_letters = len(self._dead_jobs) > 0
         if is_storing_dead_letters or self._finished_jobs.is_deleting:
@@ -438,7 +446,7 @@ class QueueRunner(Runner):
         for task in self._background_tasks:
             task.cancel()
         # End both of the fetcher's waits, so that it sees `is_stopping`.
-        self._executor.has_room.set()
+        self._dispatcher.has_room.set()
         self._fetcher.wake()
         # The fetcher may be locking jobs right now. Let it finish, so that `_finish_jobs` can put these jobs back.
         await asyncio.wait({self._fetch_task, *self._background_tasks}, timeout=LAST_CALLS_S)
@@ -456,7 +464,7 @@ class QueueRunner(Runner):
 
     async def _finish_jobs(self) -> None:
         """Return the waiting jobs, leave the group, let running jobs finish within `drain_s`, and acknowledge all."""
-        self._executor.return_waiting_jobs()
+        self._dispatcher.stop()
         with contextlib.suppress(TimeoutError):
             async with timeout(LAST_CALLS_S):
                 await self._membership.leave()  # the other members get the partitions now

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from itertools import islice
 from typing import TYPE_CHECKING
@@ -24,7 +24,6 @@ from redbroker.engine.shares.limits import WHOLE_QUEUE, Limit
 from redbroker.jobs.store import CHECKED_KEYS_MAX, HELD_KEYS_MAX, HeldKey
 
 if TYPE_CHECKING:
-    from collections import deque
 
     from redbroker.app.jobs.limits.job_keys import KeyTemplate
     from redbroker.app.jobs.locked_partition import LockedJob
@@ -140,52 +139,46 @@ class KeyLimits:
 
     # --- parking -------------------------------------------------------------------------------------------------
 
-    async def line_up(self, jobs: Sequence[LockedJob]) -> int:
-        """Park those jobs of one partition that would overtake a parked one of their key, and return their number."""
+    async def find_lines(self, jobs: Sequence[LockedJob]) -> dict[LockedJob, str]:
+        """Return those jobs of one partition that would overtake a parked one of their key, each with its line."""
         lines_by_job = {job: lines for job in jobs if (lines := self._list_lines(job))}
         if not lines_by_job:
-            return 0
+            return {}
         all_lines = {line for lines in lines_by_job.values() for line in lines}
         topic, partition = jobs[0].partition.share.topic_partition
         try:
             first_offsets = await self._parked.load_first_offsets(topic, partition, sorted(all_lines))
         except KafkaError:
-            return 0  # only the order suffers: each job still needs a permit
+            return {}  # only the order suffers: each job still needs a permit
         chosen_lines = {}
         for job, lines in lines_by_job.items():
             for line in lines:
                 if job.record.offset > first_offsets.get(line, math.inf):
                     chosen_lines[job] = line
                     break
-        await self._park(chosen_lines)
-        return len(chosen_lines)
+        return chosen_lines
 
-    async def park_refused(self, refused_jobs: Collection[LockedJob], waiting: deque[LockedJob]) -> None:
-        """Park the refused jobs whose key has no room. Also take the jobs of these keys out of `waiting` for that."""
+    def find_full_lines(
+        self, refused_jobs: Collection[LockedJob], other_jobs: Collection[LockedJob]
+    ) -> dict[LockedJob, str]:
+        """Return the jobs of each key for which a refused job has found no room, with their lines."""
         full_names = {name for job in refused_jobs for name in self.list_names(job) if self.rooms.get(name) == 0}
         if not full_names:
-            return
+            return {}
         chosen_lines = {}
-        for job in (*refused_jobs, *waiting):
+        for job in (*refused_jobs, *other_jobs):
             for line in self._list_lines(job):
                 if line[:KEY_NAME_LENGTH] in full_names:
                     chosen_lines[job] = line
                     break
-        other_jobs = [job for job in waiting if job not in chosen_lines]
-        waiting.clear()
-        waiting.extend(other_jobs)
-        await self._park(chosen_lines)
+        return chosen_lines
 
-    async def _park(self, chosen_lines: Mapping[LockedJob, str]) -> None:
-        """Park each job in its line."""
-        jobs_by_line = defaultdict[str, list["LockedJob"]](list)
-        for job, line in chosen_lines.items():
-            jobs_by_line[line].append(job)
-            self.parked_counts[self._find_function(job.record)] += 1
-        for line, jobs in jobs_by_line.items():
-            await self._parked.park_under(line, jobs)
-            self.has_parked = True
-            self.check_soon([line])
+    async def park(self, line: str, jobs: Sequence[LockedJob]) -> None:
+        """Park jobs in a line, and check it again: the running job may have ended just before."""
+        self.parked_counts.update(self._find_function(job.record) for job in jobs)
+        await self._parked.park_under(line, jobs)
+        self.has_parked = True
+        self.check_soon([line])
 
     def check_soon(self, lines: Iterable[str]) -> None:
         """Let the next call check these lines or names. What does not fit is left to later sweeps."""

@@ -14,10 +14,11 @@ With `max_running_per_key`, the same calls also ask for the keys of the jobs: se
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from itertools import chain, count
 from typing import TYPE_CHECKING, NamedTuple
@@ -36,7 +37,6 @@ from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.store import PERMITS_PER_CALL_MAX
 
 if TYPE_CHECKING:
-    from collections import deque
 
     from redbroker.app.jobs.limits.job_keys import KeyTemplate
     from redbroker.app.jobs.limits.last_permits import RenewPermits
@@ -78,6 +78,7 @@ class Limiter:
     waiting         the jobs that this process has locked, and that wait for a slot
     find_function   returns the name of a job's function, or None if this process does not have it
     on_room         is called when a reply says that the limit of the queue has room
+    on_refused      is awaited after each reply, with the jobs that have got no permit
     """
 
     def __init__(
@@ -90,9 +91,10 @@ class Limiter:
         limits: Mapping[str, Limit],
         key_templates: Mapping[str, KeyTemplate],
         concurrency: int,
-        waiting: deque[LockedJob],
+        waiting: Collection[LockedJob],
         find_function: Callable[[ConsumerRecord], str | None],
         on_room: Callable[[], None],
+        on_refused: Callable[[Sequence[LockedJob]], Awaitable[None]],
     ) -> None:
         self._queue = queue
         self._store = store
@@ -103,6 +105,7 @@ class Limiter:
         self._waiting = waiting
         self._find_function = find_function
         self._on_room = on_room
+        self._on_refused = on_refused
         self._fresh_s = {name: compute_fresh_s([limit, limits[WHOLE_QUEUE]], clock) for name, limit in limits.items()}
         self._indexes = {name: index for index, name in enumerate(limits)}
         self._functions = [name for name in limits if name != WHOLE_QUEUE]
@@ -135,7 +138,7 @@ class Limiter:
         """Whether jobs have a slot, and wait for the reply about their permit."""
         return bool(self._requests)
 
-    # --- for the fetcher -----------------------------------------------------------------------------------------
+    # --- for the dispatcher --------------------------------------------------------------------------------------
 
     def count_lockable(self, max_jobs: int) -> int:
         """Return how many of `max_jobs` jobs should be locked: no more than the limit of the queue has room for."""
@@ -144,44 +147,57 @@ class Limiter:
         unstarted_count = len(self._waiting) + len(self._requests)
         return max(0, min(max_jobs, self._rooms[WHOLE_QUEUE].jobs - unstarted_count))
 
-    async def line_up(self, jobs: Sequence[LockedJob]) -> int:
-        """Park those of the jobs of one partition that would overtake a parked one, and return their number.
-
-        Call it for jobs that were just locked, before they wait for a slot.
-        """
-        if self._keys is None:
-            return await self._line_up_by_function(jobs)
-        parked_count = await self._keys.line_up(jobs)
-        parked_count += await self._line_up_by_function([job for job in jobs if job.is_locked])
-        if self._keys.needs_call:
-            self._wakeup.wake()
-        return parked_count
-
-    async def _line_up_by_function(self, jobs: Sequence[LockedJob]) -> int:
-        parked_count = 0
+    async def find_lines(self, jobs: Sequence[LockedJob]) -> dict[LockedJob, str]:
+        """Return those of the new jobs of one partition that would overtake a parked one, each with that one's line."""
+        lines = {} if self._keys is None else await self._keys.find_lines(jobs)
         if not self._parked.functions:
-            return parked_count
+            return lines
         jobs_by_name = defaultdict[str | None, list["LockedJob"]](list)
         for job in jobs:
-            jobs_by_name[self._find_limit_name(job)].append(job)
+            if job not in lines:
+                jobs_by_name[self._find_limit_name(job)].append(job)
         for name in self._functions:
-            if name not in jobs_by_name:
-                continue
-            try:
-                younger_jobs = await self._parked.select_younger(name, jobs_by_name[name])
-            except KafkaError:
-                continue  # only the order suffers: each job still needs a permit
-            if younger_jobs:
-                await self._parked.park(name, younger_jobs)
-                parked_count += len(younger_jobs)
+            if name in jobs_by_name:
+                with contextlib.suppress(KafkaError):  # only the order suffers: each job still needs a permit
+                    younger_jobs = await self._parked.select_younger(name, jobs_by_name[name])
+                    lines.update(dict.fromkeys(younger_jobs, name))
+        if not lines:
+            self._wake_if_room()
+        return lines
+
+    def find_full_lines(
+        self, refused_jobs: Collection[LockedJob], other_jobs: Collection[LockedJob]
+    ) -> dict[LockedJob, str]:
+        """Return the jobs that need a function or a key for which a refused job has found no room, with its line."""
+        refused_names = set(map(self._find_limit_name, refused_jobs))
+        full_functions = {name for name in self._functions if name in refused_names and not self._rooms[name].jobs}
+        lines = {}
+        if full_functions:
+            for job in (*refused_jobs, *other_jobs):
+                if (name := self._find_limit_name(job)) in full_functions:
+                    lines[job] = name
+        if self._keys is not None:  # the key wins, so that its backlog does not stand before the other keys
+            lines |= self._keys.find_full_lines(refused_jobs, other_jobs)
+        return lines
+
+    async def park(self, line: str, jobs: Sequence[LockedJob]) -> None:
+        """Let jobs wait in Redis in the line of their function or key. If that fails, they stay locked."""
+        if self._keys is None or line in self._limits:
+            await self._parked.park(line, jobs)
+            self._wake_if_room()
+        else:
+            await self._keys.park(line, jobs)
+            self._wakeup.wake()
+
+    def _wake_if_room(self) -> None:
+        """Let the next parked jobs follow, because a read may have taken those that were woken."""
         if any(self._rooms[name].jobs for name in self._parked.functions):
-            self._wakeup.wake()  # the read has taken the jobs that were woken, so the next ones can follow
-        return parked_count
+            self._wakeup.wake()
 
     # --- for the executor ----------------------------------------------------------------------------------------
 
     async def take_permit(self, job: LockedJob) -> Permit | None:
-        """Return a permit for a job, which the caller must release. Without room, put the job back and return None."""
+        """Return a permit for a job, which the caller must release. Without room, return None."""
         name = self._find_limit_name(job)
         if name is None:
             return Permit(lambda: None, self._clock)
@@ -238,7 +254,7 @@ class Limiter:
             return function
         return WHOLE_QUEUE if self._limits_queue else None
 
-    def _give_back(self, name: str, key_names: Sequence[str]) -> None:
+    def _release(self, name: str, key_names: Sequence[str]) -> None:
         """Note that a job has ended. The next call reports it."""
         self._held_counts.subtract({name, WHOLE_QUEUE})
         if self._keys is not None:
@@ -273,7 +289,7 @@ class Limiter:
             try:
                 refused = await self._request_permits([*renewals, *requests], checked_names)
                 renewed_jobs = {request.job for request in renewals}
-                await self._put_back([request for request in refused if request.job not in renewed_jobs])
+                await self._on_refused([request.job for request in refused if request.job not in renewed_jobs])
                 if keys is not None:
                     await self._wake_keys(keys, checked_names)
                 await self._wake_parked()
@@ -288,7 +304,6 @@ class Limiter:
             finally:
                 for request in requests:
                     if not request.permit.done():
-                        request.job.finish("return")  # this does nothing if it is parked
                         request.permit.set_result(None)
                 self._requests = [request for request in self._requests if not request.permit.done()]
             if self._requests and len(renewals) < requests_max:
@@ -314,7 +329,7 @@ class Limiter:
             if self._keys is not None:
                 self._keys.hold(request.key_names)
             permit = Permit(
-                partial(self._give_back, request.name, request.key_names),
+                partial(self._release, request.name, request.key_names),
                 self._clock,
                 requested_s=sent_s,
                 lease_s=self._queue.lock_ms / 1000,
@@ -364,31 +379,6 @@ class Limiter:
             return store.take_permits(*arguments, wanted=[])
 
         return renew
-
-    async def _put_back(self, refused: Sequence[Request]) -> None:
-        """Park or return the jobs that have got no permit, and those that wait here for the same limits."""
-        if self._keys is not None:  # first, so that the backlog of one key does not stand before the other keys
-            await self._keys.park_refused([request.job for request in refused], self._waiting)
-            refused = [request for request in refused if request.job.is_locked]
-        is_queue_full = not self.has_queue_room
-        full_functions = {request.name for request in refused if not self._rooms[request.name].jobs} - {WHOLE_QUEUE}
-        if not is_queue_full and not full_functions:
-            return
-        jobs_by_function: dict[str | None, list[LockedJob]] = {name: [] for name in full_functions}
-        for request in refused:
-            if request.name in full_functions:
-                jobs_by_function[request.name].append(request.job)
-        for _ in range(len(self._waiting)):
-            job = self._waiting.popleft()
-            name = self._find_limit_name(job)
-            if name in full_functions:
-                jobs_by_function[name].append(job)
-            elif is_queue_full:
-                job.finish("return")
-            else:
-                self._waiting.append(job)
-        for function in full_functions:
-            await self._parked.park(function, jobs_by_function[function])
 
     async def _wake_keys(self, keys: KeyLimits, checked_names: Sequence[str]) -> None:
         """Wake parked jobs of the keys that the last call has checked, and see to it that the next ones are checked."""

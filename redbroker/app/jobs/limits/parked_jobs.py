@@ -33,8 +33,6 @@ log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.runner"))
 
 CALLS_PER_LOCK = 6
 TIMEOUT_S_MIN = 2.0
-RETURN_DELAY_MS = 1_000
-"""For jobs that cannot be parked."""
 PROBE_S = 5.0
 """How often a process looks for jobs that other processes have parked."""
 WOKEN_AT_ONCE = 1_000
@@ -81,7 +79,7 @@ class ParkedJobs:
                 await self._park_chunk(topic, partition, name, chunk)
 
     async def _park_chunk(self, topic: Topic, partition: int, name: str, jobs: Sequence[LockedJob]) -> None:
-        """Park jobs with one call. If that fails, return them as usual, so that they lose no attempt."""
+        """Park jobs with one call. If that fails, they are locked by this process again."""
         offsets = [job.record.offset for job in jobs]
         park = partial(self._store.park, topic, partition, self._membership.member_id, name, offsets)
         try:
@@ -90,7 +88,6 @@ class ParkedJobs:
             log.warning("Queue %s: jobs that wait for a limit are returned instead: %s", self._queue.name, error)
             for job in jobs:
                 job.partition.jobs.setdefault(job.record.offset, job)
-                job.finish("return", RETURN_DELAY_MS)
 
     async def select_younger(self, function: str, jobs: Sequence[LockedJob]) -> list[LockedJob]:
         """Return those jobs of one partition before which an older job of their function is parked."""

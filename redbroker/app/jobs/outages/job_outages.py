@@ -65,15 +65,14 @@ class JobOutages:
         """Whether it makes sense to lock jobs."""
         return not self._away or len(self._away) < self._function_count
 
-    def admit(self, job: LockedJob, function: str, *, has_room: bool, slot_count: int) -> bool:
-        """Return whether a job of a function in `paces` may start. If not, put it back."""
+    def admit(self, job: LockedJob, function: str, *, has_room: bool, slot_count: int) -> int | None:
+        """Return None if a job of a function in `paces` may start, and otherwise for how many ms it rests."""
         pace = self.paces[function]
         name = build_job_name(job, function)
         now_s = self._clock.now_s()
         if function in self._away:
             until_probe_s = compute_delay_s(self._probe_count) / 2
-            self.put_back(job, function, max(until_probe_s, pace.rest(name, now_s)))
-            return False
+            return self.add_resting(job, function, max(until_probe_s, pace.rest(name, now_s)))
         key = pace.find_key(name)
         may_time_out = pace.fails_slowly and key in pace.waits
         if may_time_out and self._count_slow_jobs() >= max(1, slot_count // 2):  # the other half is for good keys
@@ -83,21 +82,21 @@ class JobOutages:
         else:
             delay_s = pace.admit(name, now_s, has_room=has_room)
         if delay_s is not None:
-            self.put_back(job, function, delay_s)
-        elif may_time_out:
+            return self.add_resting(job, function, delay_s)
+        if may_time_out:
             self._slow_jobs = {job, *(other for other in self._slow_jobs if other.is_locked)}
-        return delay_s is None
+        return None
 
-    def put_back(self, job: LockedJob, function: str, delay_s: float) -> None:
-        """Return a job to the queue with a delay. It loses no attempt."""
+    def add_resting(self, job: LockedJob, function: str, delay_s: float) -> int:
+        """Count a job that the caller gives back, and return its delay in ms."""
         if function not in self.resting.functions:
             self.watch.on_change()
         self.resting.add(function, job.record.timestamp_ms, due_s=self._clock.now_s() + delay_s)
         # In steps of 10 ms, because neighbouring jobs with the same delay are stored together.
-        job.finish("return", math.ceil(delay_s * 100) * 10)
+        return math.ceil(delay_s * 100) * 10
 
     async def excuse(self, job: LockedJob, function: str, call: Call, error: Exception, retry: Retry) -> float | None:
-        """Return the delay with which to `put_back` a job that has failed, or None if it has used an attempt."""
+        """Return the delay with which to give back a job that has failed, or None if it has used an attempt."""
         if not self._may_run_again(error, retry):
             self.note_answer(job, function)
             return None
