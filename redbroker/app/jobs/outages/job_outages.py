@@ -75,7 +75,7 @@ class JobOutages:
             return self.add_resting(job, function, max(until_probe_s, pace.rest(name, now_s)))
         key = pace.find_key(name)
         may_time_out = pace.fails_slowly and key in pace.waits
-        if may_time_out and self._count_slow_jobs() >= max(1, slot_count // 2):  # the other half is for good keys
+        if may_time_out and self._count_slow_jobs(besides=job) >= max(1, slot_count // 2):  # half is for good keys
             delay_s: float | None = pace.rest(name, now_s)
         elif self.watch.is_accused(function, key):
             delay_s = None
@@ -198,8 +198,8 @@ class JobOutages:
             if not pace.waits and function not in self.resting.functions:
                 del self.paces[function]
 
-    def _count_slow_jobs(self) -> int:
-        return sum(job.is_locked for job in self._slow_jobs)
+    def _count_slow_jobs(self, *, besides: LockedJob) -> int:
+        return sum(job.is_locked for job in self._slow_jobs if job is not besides)
 
     def _find_key(self, name: JobName, function: str) -> Hashable:
         pace = self.paces.get(function)
