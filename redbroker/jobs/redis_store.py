@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from redbroker.base.durations import JOB_WAIT_MS_MAX
 from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.base.errors import value_or_raise
+from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import Read, gather_results
 from redbroker.engine.shares.delayed import NewRecord, RecordLocation, make_lookup_key, new_id
@@ -20,7 +20,7 @@ from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.results import second_id
 from redbroker.engine.shares.schedules import Schedule
 from redbroker.engine.shares.shares import EXHAUSTED, REJECTED, Acknowledgement, AcquiredRange, ShareLimits
-from redbroker.jobs.batches import BYTES_MAX, HEADERS_MAX
+from redbroker.jobs.batches import BYTES_MAX, HEADERS_MAX, parse_job_start
 from redbroker.jobs.changes import STORE_TIMEOUT_S, QueueChanges
 from redbroker.jobs.expiry import can_expire
 from redbroker.jobs.option_rules import check_skip_if_busy
@@ -50,6 +50,8 @@ SCHEDULES_POLL_S = 60.0
 """How often schedules are read without a notification, because pub/sub may lose messages."""
 UNUSABLE_RETRY_MS = 600_000
 """After this time, a schedule that this version cannot read is due again."""
+APPENDS_MAX = 100
+"""How many calls a sender makes at most to append a job with a key, and the due jobs before it."""
 
 
 class RedisStore(RedisSets):
@@ -126,7 +128,21 @@ class RedisStore(RedisSets):
             )
             for index, result in zip(duplicate_indexes, results, strict=True):
                 stored_ids[index] = value_or_raise(result)
+        for record, stored_id in zip(reversed(records), reversed(stored_ids), strict=True):
+            if record.id == stored_id and must_keep_order(record):
+                await self._append_up_to(RecordLocation(topic, number, record.id))
+                break
         return stored_ids
+
+    async def _append_up_to(self, location: RecordLocation) -> None:
+        """Append a due job to the log now, with those before it, so that no later job with its key overtakes it."""
+        topic = location.topic
+        held = self._engine.shares.of(topic, location.partition, self._queue).keys.held
+        with contextlib.suppress(KafkaError):  # the job is stored, and a member appends it later
+            for _ in range(APPENDS_MAX):
+                appended_count = await self._engine.log.append_due(topic, location.partition, held)
+                if not appended_count or await self._delayed.load_waiting_batch(location) is None:
+                    return
 
     async def _resolve_duplicate(
         self, topic: Topic, number: int, record: NewRecord, stored_id: str, until_start: Sequence[str]
@@ -562,6 +578,14 @@ class RedisStore(RedisSets):
 
     async def delete_finished(self, topic: Topic, partition: int, keep_ms: int, now_ms: int) -> None:
         await self._engine.janitor.finished_jobs.delete(topic, partition, self._queue, keep_ms, now_ms)
+
+
+def must_keep_order(record: NewRecord) -> bool:
+    """Return whether a job has a `key=` and no delay. Such jobs start in the order of sending."""
+    if record.due_ms or record.delay_ms:
+        return False
+    key, _ = parse_job_start(record.batch, value_bytes=0) or (None, None)
+    return key is not None
 
 
 def decode_single_job(batch: bytes | memoryview) -> Record | None:

@@ -9,6 +9,7 @@ from pydantic import create_model
 
 from redbroker import Job, JobError, KafkaError, RedBroker, Retry
 from redbroker.broker.requests import queue_calls
+from redbroker.engine.shares.reader import DUE_MAX
 from redbroker.jobs.call_format import CONFIG, Format, get_call_format
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -156,3 +157,31 @@ async def test_a_wrong_option_is_refused(options: Any) -> None:
     async with index.app.test():
         with pytest.raises(ValueError, match=r"unique_until.*Fix: "):
             await index.update.options(**options).send()
+
+
+@pytest.mark.parametrize("through_worker", [False, True])
+async def test_no_plain_job_overtakes_a_waiting_job_with_its_key(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, through_worker: bool
+) -> None:
+    if through_worker:
+        redirect(monkeypatch, valkey, kafka=None)
+    app = RedBroker(valkey.url)
+    started = []
+
+    @app.queue("work", partitions=1, concurrency=1).function
+    async def work(name: str = "") -> None:
+        if name:
+            started.append(name)
+
+    keyed = work.options(key="k")
+    async with app.sending():
+        await asyncio.gather(*(work.options(unique=str(number)).send() for number in range(DUE_MAX + 1)))
+        await keyed.options(delay="1h").send("delayed")
+        await keyed.options(unique="u").send("unique")
+        await keyed.send("plain")
+        async with work.open_set() as members:
+            await members.add(keyed, "member")
+        await keyed.send("last")
+    async with app:
+        await until(lambda: len(started) == 4)
+    assert started == ["unique", "plain", "member", "last"]
