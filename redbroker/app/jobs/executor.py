@@ -131,14 +131,17 @@ class JobExecutor:
         unique = "" if has_expired else read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
         until_start = UNTIL_START in record.headers
         release_follower_when_awaited(self._store, self._queue_name, job)
-        begin = partial(self._store.begin_unique, topic, partition, record.offset, job_id, unique, until_start)
-        try:
-            return await call_with_retries(begin)
-        except KafkaError as error:
-            if error.code in TOPIC_DELETED_CODES:
-                job.abandon()
-                return False
-            raise
+
+        async def begin() -> bool:
+            try:
+                return await self._store.begin_unique(topic, partition, record.offset, job_id, unique, until_start)
+            except KafkaError as error:
+                if error.code in TOPIC_DELETED_CODES:  # they count as retriable
+                    job.abandon()
+                    return False
+                raise
+
+        return await call_with_retries(begin)
 
     async def drain_running_jobs(self, *, cancel_timeout_s: float) -> None:
         """Wait up to `drain_s` for the running jobs. Then cancel the rest, and wait up to `cancel_timeout_s` more."""
