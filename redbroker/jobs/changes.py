@@ -243,6 +243,14 @@ class QueueChanges:
         await self._cancel_unstarted(topic, partition, unique, job_id)
         return True
 
+    async def can_start(self, location: RecordLocation, *, has_begun: bool) -> bool:
+        """Return whether a job is in its queue, and has not expired. One that `has_begun` never expires."""
+        job = await self._load_unfinished(location)
+        if job is None:
+            return False
+        expiry_ms = read_expiry_ms(job.record.headers, job.record.timestamp_ms)
+        return has_begun or await self._engine.delayed.now_ms(location.topic) <= expiry_ms
+
     async def remove_delayed(self, topic: Topic, partition: int) -> int:
         """Cancel the next chunk of the jobs of a partition that are not in its log yet, and return their number.
 

@@ -5,7 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
-from redbroker.jobs.changes import replace_timestamp
+from redbroker.engine.shares.delayed import RecordLocation
+from redbroker.engine.shares.job_sets import SETS_PARTITION
+from redbroker.jobs.changes import QueueChanges, replace_timestamp
+from redbroker.jobs.origin import Origin
 from redbroker.jobs.store import JOBS_PER_CALL_MAX, split_members
 
 if TYPE_CHECKING:
@@ -19,18 +22,41 @@ class RedisSets:
     """The part of `RedisStore` for the job sets whose final jobs are in its queue."""
 
     _engine: Engine
+    _queue: str
+    _changes: QueueChanges
 
     async def open_set(
-        self, topic: Topic, id: str, data: bytes, *, final: str, creator: str, unique: str, keep_ms: int
+        self,
+        topic: Topic,
+        id: str,
+        data: bytes,
+        *,
+        final: str,
+        creator: str,
+        unique: str,
+        keep_ms: int,
+        follows: str | None = None,
     ) -> str:
-        job_sets = self._engine.job_sets
-        return await job_sets.open(topic, id, data, final=final, creator=creator, unique=unique, keep_ms=keep_ms)
+        ended_id = await self._find_ended_set(topic, unique)
+        return await self._engine.job_sets.open(
+            topic,
+            id,
+            data,
+            final=final,
+            creator=creator,
+            unique=unique,
+            keep_ms=keep_ms,
+            follows=follows,
+            ended_id=ended_id,
+        )
 
     async def add_members(self, topic: Topic, id: str, members: Sequence[NewMember], data: bytes) -> list[int]:
         return await self._engine.job_sets.add(topic, id, split_members(members, data))
 
     async def close_set(self, topic: Topic, id: str, total: int) -> str:
-        stored_id = await self._engine.job_sets.close(topic, id, total)
+        unique = await self._engine.job_sets.load_unique(topic, id)
+        ended_id = await self._find_ended_set(topic, unique)
+        stored_id = await self._engine.job_sets.close(topic, id, total, ended_id)
         if total == 0:
             await self._send_final_job(topic, id)
         return stored_id
@@ -70,6 +96,29 @@ class RedisSets:
             else:  # a process may have died between the last member and the final job
                 await self._send_final_job(topic, id)
         return waiting_sets, wait_ms
+
+    async def _find_ended_set(self, topic: Topic, unique: str) -> str:
+        """Return the id of the last finished set with a unique key if its final job has ended, or an empty string.
+
+        No process has to report that end, so no crash or command can leave the key taken.
+        """
+        if not unique:
+            return ""
+        id = await self._engine.job_sets.find_last_finished(topic, unique)
+        return id if id and await self._has_final_ended(topic, id) else ""
+
+    async def _has_final_ended(self, topic: Topic, id: str) -> bool:
+        """Return whether the final job of a finished set neither runs nor can still start."""
+        location = RecordLocation(topic, SETS_PARTITION, id)
+        state = await self._engine.results.read(id, brief=True, queue=self._queue)
+        if state is not None:
+            if state.has_ended or state.is_running:
+                return state.has_ended
+            origin = Origin.from_state(state)
+            if origin.topic_id == str(topic.id):  # it was redriven
+                location = RecordLocation(topic, origin.partition, id, origin.offset)
+        has_begun = state is not None and state.attempt > 0
+        return not await self._changes.can_start(location, has_begun=has_begun)
 
     async def _send_final_job(self, topic: Topic, id: str) -> None:
         """Send the final job of a set if all members have ended, unless another process has done that."""

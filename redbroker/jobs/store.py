@@ -367,11 +367,23 @@ class Calls(Protocol):
     # --- job sets: `topic` is that of the final job, and `id` is the id of both that job and the set ---------------
 
     async def open_set(
-        self, topic: Topic, id: Id, data: bytes, *, final: Word, creator: Digest, unique: Digest, keep_ms: Ms
+        self,
+        topic: Topic,
+        id: Id,
+        data: bytes,
+        *,
+        final: Word,
+        creator: Digest,
+        unique: Digest,
+        keep_ms: Ms,
+        follows: Digest | None = None,
     ) -> str:
         """Store an open set, whose final job is the batch `data` and calls the function `final`. Return `id`.
 
         If a closed set has the same `creator`, or a running one the same `unique`, return its id instead.
+
+        A finished set also keeps `unique` while its final job waits or runs, unless the new set `follows` it. That is
+        the id of the set whose final job is the caller, or empty. With None, as from 0.10, it follows any finished set.
         """
 
     async def add_members(

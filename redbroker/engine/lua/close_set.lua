@@ -4,7 +4,7 @@
 -- returned. `total` is how many members the caller has added. With a `total` of -1, an open set is discarded.
 --
 -- KEYS     sets set_times schedules
--- ARGV     id total:int
+-- ARGV     id total:int ended_id
 -- RETURNS  id
 -- ERRORS   INVALID_RECORD_STATE
 -- USES     reject clock job_sets write_for_wait
@@ -28,7 +28,7 @@ if set.state == 'deleted' then return set.replaced_by or reject_missing_set() en
 if set.state ~= 'open' then return id end
 if set.total ~= total then return reject_missing_set() end -- a restart or failover has lost members
 local now = clock()
-local other_id = find_same_set(sets, set.creator, set.unique)
+local other_id = find_same_set(sets, set, ended_id)
 if other_id then
   set.replaced_by = other_id
   discard_set(sets, set_times, id, set)

@@ -15,7 +15,8 @@ local now = clock()
 set.state = 'finished'
 set.changed_ms = now
 store_set(sets, id, set)
-free_name(sets, id, set.unique)
+free_name(sets, id, set.unique) -- version 0.10 would never free this name later
+if set.unique ~= '' then redis.call('HSET', sets, '@!' .. set.unique, id) end
 set_due(set_times, id, now + unfinished_ms)
 redis.call('HDEL', sets, id .. ':final')
 if redis.call('HEXISTS', delayed_batches, id) == 1 then return 1 end -- no sender may replace a job by using its id

@@ -1,23 +1,25 @@
 -- open_set: stores an open job set with its final job, and returns its `id`.
 --
 -- If another set has the same creator or unique key, nothing is stored, and the id of that set is returned.
+-- `follows` is '*' if the set may follow any finished one.
 --
 -- KEYS     state sets set_times
--- ARGV     topic_id id final creator unique_key keep_ms:int batch
+-- ARGV     topic_id id final creator unique_key keep_ms:int batch follows ended_id
 -- RETURNS  id
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock job_sets write_for_wait
 
 local stored_topic_id = redis.call('HGET', state, 'id')
 if stored_topic_id ~= topic_id then return wrong_topic(stored_topic_id) end
-local other_id = find_same_set(sets, creator, unique_key)
+local now = clock()
+local set = {state = 'open', final = final, creator = creator, unique = unique_key, keep_ms = keep_ms, opened_ms = now}
+if follows ~= '*' then set.follows = follows end
+local other_id = find_same_set(sets, set, ended_id)
 if other_id or load_set(sets, id) then
   write_for_wait(sets)
   return other_id or id
 end
-local now = clock()
 redis.call('HSET', sets, id .. ':final', batch)
-store_set(sets, id, {
-  state = 'open', final = final, creator = creator, unique = unique_key, keep_ms = keep_ms, opened_ms = now})
+store_set(sets, id, set)
 set_due(set_times, id, now + OPEN_MS)
 return id

@@ -51,6 +51,11 @@ MemberStatus = Literal["unfinished", "cancelled", "failed", "ended"]
 Selection = Literal["all", "unsent", "sent"]
 
 
+def _parse_row(row: bytes) -> dict[str, Any]:
+    """Return the fields of a stored set."""
+    return dict(word.decode().split("=", 1) for word in row.split())
+
+
 class StoredSet(NamedTuple):
     """The state of a set, and how many of its members have which outcome.
 
@@ -77,7 +82,7 @@ class StoredSet(NamedTuple):
     @classmethod
     def unpack(cls, id: str, row: bytes) -> StoredSet | None:
         """Decode a stored set. Return None if the row is empty, or the set is deleted."""
-        fields: dict[str, Any] = dict(word.decode().split("=", 1) for word in row.split())
+        fields = _parse_row(row)
         if not fields or fields["state"] == "deleted":
             return None
         numbers = {name: int(fields[name]) for name in SET_NUMBERS if name in fields}
@@ -123,15 +128,27 @@ class JobSets:
         self._storage = shares.storage
 
     async def open(
-        self, topic: Topic, id: str, batch: bytes, *, final: str, creator: str, unique: str, keep_ms: int
+        self,
+        topic: Topic,
+        id: str,
+        batch: bytes,
+        *,
+        final: str,
+        creator: str,
+        unique: str,
+        keep_ms: int,
+        follows: str | None = None,
+        ended_id: str = "",
     ) -> str:
         """Store an open set, whose final job is `batch` and calls the function `final`. Return `id`.
 
-        If a closed set has the same `creator`, or a running one the same `unique`, return its id instead. Both names
-        can be empty. The set is deleted `keep_ms` after its final job has succeeded.
+        If another set has the same `creator` or `unique`, return its id instead: see `Calls.open_set`. Both names can
+        be empty. The set `ended_id` has no key any more. A set is deleted `keep_ms` after its final job has succeeded.
         """
         await check_writable(self._pressure, topic, self._partition_keys(topic))
-        stored_id: bytes = await self._write(topic, "open_set", topic.hex, id, final, creator, unique, keep_ms, batch)
+        followed_id = "*" if follows is None else follows
+        args = topic.hex, id, final, creator, unique, keep_ms, batch, followed_id, ended_id
+        stored_id: bytes = await self._write(topic, "open_set", *args)
         return stored_id.decode()
 
     async def add(self, topic: Topic, id: str, members: Sequence[SetMember]) -> list[int]:
@@ -142,10 +159,21 @@ class JobSets:
             args += member.token, member.pack()
         return list(await self._write(topic, "add_set_members", id, *args))
 
-    async def close(self, topic: Topic, id: str, total: int) -> str:
+    async def close(self, topic: Topic, id: str, total: int, ended_id: str = "") -> str:
         """Close a set to which the caller has added `total` members. Return `id`, or that of a set which came first."""
-        stored_id: bytes = await self._write(topic, "close_set", id, total)
+        stored_id: bytes = await self._write(topic, "close_set", id, total, ended_id)
         return stored_id.decode()
+
+    async def load_unique(self, topic: Topic, id: str) -> str:
+        """Return the unique key of a set. It is empty if the set has none, or does not exist."""
+        [row] = await read_fields(self._storage, self._partition_keys(topic).sets, [id])
+        unique: str = _parse_row(row).get("unique", "")
+        return unique
+
+    async def find_last_finished(self, topic: Topic, unique: str) -> str:
+        """Return the id of the last set with this unique key that has sent its final job, or an empty string."""
+        [id] = await read_fields(self._storage, self._partition_keys(topic).sets, [f"@!{unique}"])
+        return id.decode()
 
     async def mark_sent(self, topic: Topic, id: str, numbers: Sequence[int]) -> None:
         """Note that these members are in their queues."""

@@ -9,7 +9,8 @@ once for all dead letters that it repairs: see `siblings.py`.
 Which ones were sent is stored after each chunk, so a killed process repeats at most one chunk. Only one process at a
 time resends the dead letters of a topic, so that two of them never send the same one.
 
-A job of a queue is sent with its `unique` string, unless an unfinished job has the same string.
+A job of a queue is sent with its `unique` string, unless an unfinished job has the same string. Final jobs of sets
+are sent last, so that they find their members waiting.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from redbroker.client.errors import BrokenBatchError
 from redbroker.engine.audit.resends import LISTED_POSITIONS_MAX, format_resend_details
 from redbroker.engine.log.offset_ranges import OffsetRanges
 from redbroker.engine.shares.dead_letters import MESSAGES
+from redbroker.jobs.set_ids import is_final_job
 from redbroker.operations.dead_letters.lease import hold_lease
 from redbroker.operations.dead_letters.letters import (
     DeadLetter,
@@ -54,6 +56,8 @@ if TYPE_CHECKING:
 
 CHUNK_SIZE = 100
 """Dead letters per chunk. As many may be sent twice if the process is killed."""
+FINAL_JOBS_MAX = 10_000
+"""The most final jobs that are held in memory until the other dead letters are sent."""
 MARKED_AT_ONCE = 1_000
 """The most dead letters that a worker marks in one request."""
 PROPOSED_MAX = 100
@@ -196,6 +200,7 @@ class _ResendRun:
         self._merged_positions: set[Position] = set()
         self.chunk: list[_Copy] = []
         """The records that are sent next, or right now."""
+        self._final_jobs: list[_Copy] = []
         self._first_positions: list[Position] = []
         self._corrected_count = 0
 
@@ -239,6 +244,9 @@ class _ResendRun:
             self._outcome.next_offsets = dict(ends)
         self._outcome.notes |= self._siblings.notes
         await self._flush_chunk()
+        for final_jobs in split_into_chunks(self._final_jobs, CHUNK_SIZE):
+            self.chunk += final_jobs
+            await self._flush_chunk()
 
     def _check_selected(self, dead_letter: DeadLetter) -> bool:
         """Return whether the selection includes a dead letter.
@@ -284,7 +292,11 @@ class _ResendRun:
             return
         siblings = self._siblings.take(dead_letter)
         self._merged_positions.update(siblings)
-        self.chunk.append(copy._replace(siblings=siblings))
+        copy = copy._replace(siblings=siblings)
+        if is_final_job(dead_letter.record) and len(self._final_jobs) < FINAL_JOBS_MAX:
+            self._final_jobs.append(copy)
+        else:
+            self.chunk.append(copy)
 
     async def _flush_chunk(self) -> None:
         """Send the chunk, also if the task is cancelled meanwhile. Then report the progress, and begin a new chunk."""

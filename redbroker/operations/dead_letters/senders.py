@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from functools import partial
 from typing import TYPE_CHECKING, Any, Protocol
@@ -20,8 +21,11 @@ from redbroker.jobs.origin import Origin
 from redbroker.jobs.records import (
     GENERATED_ID,
     ID_HEADER,
+    SET_HEADER,
     UNIQUE_PARTITION,
     list_priority_topics,
+    parse_function_name,
+    read_result_keep_ms,
     read_unique_key,
     wants_result,
 )
@@ -76,10 +80,13 @@ class RedisSender(RedisMarker):
         # A client may still wait for the result of a failed job under its old id, so such a job keeps that id.
         old_id = (dict(record.headers).get(ID_HEADER) or b"").decode(errors="replace")
         failed_result = None
+        needs_status = False
         if wants_result(record) and GENERATED_ID.fullmatch(old_id):
             result = await engine.results.read(old_id)
             if result and result.queue == history.group == queue and result.has_failed:
                 failed_result = result
+            # A set outlives the status of its jobs, and learns only from a status that one of them waits again.
+            needs_status = result is None and SET_HEADER in dict(record.headers)
         job_id = old_id if failed_result else new_id()
 
         if unique := read_unique_key(record):
@@ -97,7 +104,17 @@ class RedisSender(RedisMarker):
             origin = Origin.from_state(failed_result).with_location(location)._replace(due_ms=0)
             reopen_result = partial(engine.results.reopen, job_id, failed_result, origin.pack(), topic=topic.name)
             await call_with_retries(reopen_result, DELIVERY_TIMEOUT_S)
+        elif needs_status:
+            await self._register(queue, record, location._replace(id=old_id))
         return ""
+
+    async def _register(self, queue: str, job: Record, location: RecordLocation) -> None:
+        """Give a job whose status has expired a new one."""
+        origin = Origin(keep_ms=read_result_keep_ms(job)).with_location(location)
+        with contextlib.suppress(ValueError):
+            origin = origin._replace(function=parse_function_name(job.value))
+        register = partial(self._engine.results.register, location.id, queue, origin.pack(), delay_ms=0)
+        await call_with_retries(partial(register, topic=origin.topic), DELIVERY_TIMEOUT_S)
 
     async def _add_unique_job(self, topic: Topic, queue: str, job: Record, job_id: str, *, reuses_id: bool) -> bool:
         """Add a job with a unique string to a queue, without a delay. False if an unfinished job has that string.

@@ -158,11 +158,30 @@ class RemoteStore:
         return await self._begin_unique(topic, number, offset, id, unique)
 
     async def open_set(
-        self, topic: Topic, id: str, data: bytes, *, final: str, creator: str, unique: str, keep_ms: int
+        self,
+        topic: Topic,
+        id: str,
+        data: bytes,
+        *,
+        final: str,
+        creator: str,
+        unique: str,
+        keep_ms: int,
+        follows: str | None = None,
     ) -> str:
         """Store an open job set, and return its id. The error of a worker of 0.9.0 would not name what it lacks."""
+        open_set = partial(
+            self._open_set, topic, id, data, final=final, creator=creator, unique=unique, keep_ms=keep_ms
+        )
+        if follows is not None:
+            try:
+                return await open_set(follows=follows)
+            except KafkaError as error:
+                is_earlier_worker = error.message.startswith("follows: Extra inputs")  # 0.10.0
+                if not is_earlier_worker and error.code is not ErrorCode.UNSUPPORTED_VERSION:
+                    raise
         try:
-            return await self._open_set(topic, id, data, final=final, creator=creator, unique=unique, keep_ms=keep_ms)
+            return await open_set()
         except KafkaError as error:
             if error.code is not ErrorCode.UNSUPPORTED_VERSION:
                 raise

@@ -10,7 +10,7 @@ from redbroker.app.retries import find_earlier_attempts, format_origin
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.resent_header import read_original_position
 from redbroker.base.types import ConsumerRecord
-from redbroker.jobs.set_ids import hash_to_id
+from redbroker.jobs.set_ids import FINAL, hash_to_id, read_set_header
 
 
 def name_next_set(final_call: bytes) -> str:
@@ -33,6 +33,17 @@ def name_next_set(final_call: bytes) -> str:
     name = hash_to_id(group, *origins, final_call)
     call.set_counts[name] += 1
     return hash_to_id(name, call.set_counts[name])
+
+
+def find_finishing_set() -> str:
+    """Return the id of the set whose final job is the caller, or an empty string."""
+    call = CURRENT_CALL.get()
+    current = None if call is None else _find_record(call)
+    membership = None if current is None else read_set_header(current[0])
+    if membership is None:
+        return ""
+    set_id, token = membership
+    return set_id.id if token == FINAL else ""
 
 
 def _find_origin(record: ConsumerRecord, topic: str) -> bytes:

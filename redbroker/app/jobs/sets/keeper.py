@@ -6,9 +6,10 @@ import asyncio
 import logging
 import math
 from collections.abc import Coroutine
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from redbroker.app.jobs.sets.members import check_member, copy_outcome, send_unsent_members
+from redbroker.app.jobs.sets.members import check_member, check_repair, copy_outcome, send_unsent_members
 from redbroker.app.jobs.sets.set_store import SetGoneError, SetStore
 from redbroker.base.background import run_until_first_ends
 from redbroker.base.earlier_names import get_earlier_logger_name
@@ -40,6 +41,9 @@ PAUSE_S = 0.05
 RETRY_S = 2.0
 EARLIER_WORKER_S = 60.0
 """The delay after a worker has said that it does not know sets."""
+FINAL_DELAY_MS_MIN = 500
+FINAL_DELAY_MS_MAX = 30_000
+"""A final job that waits for a repair looks again after a quarter of its age, within these limits."""
 TEST_SETS_MAX = 10_000
 
 
@@ -61,8 +65,6 @@ class SetKeeper:
         if membership is None:
             return "unfinished"
         set_id, token = membership
-        if token == FINAL and is_resent(record.headers):
-            await self._check_late_members(set_id)
         if token == FINAL or is_resent(record.headers):
             return "unfinished"
         store = SetStore(self._sender, set_id, timeout_s=math.inf)
@@ -71,6 +73,27 @@ class SetKeeper:
         except KafkaError as error:
             self._log_error(error)
             return "unfinished"
+
+    async def find_final_delay_ms(self, record: ConsumerRecord) -> int:
+        """Return for how long a job should go back to its queue, because it is a final job whose set is being repaired.
+
+        That is 0 for any other job, and if the set is gone or may not be read.
+        """
+        membership = read_set_header(record)
+        if membership is None:
+            return 0
+        set_id, token = membership
+        if token != FINAL:
+            return 0
+        store = SetStore(self._sender, set_id, timeout_s=math.inf)
+        try:
+            if not await store.retry(partial(self._check_repairs, store)):
+                return 0
+        except KafkaError as error:
+            self._log_error(error)
+            return 0
+        age_ms = self._sender.clock.now_ms() - record.timestamp_ms
+        return max(FINAL_DELAY_MS_MIN, min(FINAL_DELAY_MS_MAX, age_ms // 4))
 
     async def report_end(self, record: ConsumerRecord) -> None:
         """Report the end of a job to its set, if it has one. After an error, a later check does that."""
@@ -146,12 +169,33 @@ class SetKeeper:
                 await self._check_members(store, "unsent", cancels=True)  # a full Redis must not prevent a cancel
         return await self._check_members(store, "sent", cancels=cancels)
 
-    async def _check_late_members(self, set_id: SetId) -> None:
-        """Check the jobs that redriven members have added to a finished set, which is never due for a check."""
-        try:
-            await self._check_members(SetStore(self._sender, set_id, CALL_TIMEOUT_S), "sent", cancels=False)
-        except KafkaError as error:
-            self._log_error(error)
+    async def _check_repairs(self, store: SetStore) -> bool:
+        """Update a finished set. Return whether a redriven member waits or runs, or a job that one has added."""
+        job_set = await store.run(store.calls.read_set)
+        if job_set is not None and job_set.failed:
+            if await self._check_failed_members(store, job_set.failed):
+                return True
+            job_set = await store.run(store.calls.read_set)  # they may have added jobs meanwhile
+        if job_set is not None and job_set.unfinished:
+            await send_unsent_members(store)
+            await self._check_members(store, "sent", cancels=False)
+            job_set = await store.run(store.calls.read_set)
+        return job_set is not None and job_set.unfinished > 0
+
+    async def _check_failed_members(self, store: SetStore, failed_count: int) -> bool:
+        """Return whether one of the failed members of a set waits or runs again."""
+        after = 0
+        while failed_count > 0:
+            members = await store.run(store.calls.read_members, "all", after, JOBS_PER_CALL_MAX)
+            if not members:
+                break
+            failed_members = [member for member in members if member.outcome == "failed"]
+            results = await gather_results(check_repair(store, member) for member in failed_members)
+            if any(map(value_or_raise, results)):
+                return True
+            failed_count -= len(failed_members)
+            after = members[-1].number
+        return False
 
     async def _check_members(self, store: SetStore, selection: Selection, *, cancels: bool) -> bool:
         """End the first members that are gone, or with `cancels` all that can be. Return whether one has ended."""

@@ -107,13 +107,34 @@ async def check_member(store: SetStore, member: SetMember, *, cancels: bool) -> 
     return True
 
 
+async def check_repair(store: SetStore, member: SetMember) -> bool:
+    """Return whether a member that has failed waits or runs again. If it has succeeded since, store that in its set.
+
+    Raises KafkaError.
+    """
+    calls = get_queue_store(store.sender, member.queue)
+    state = await calls.read(store.set_id.compute_job_id(member.token))
+    if state is None:
+        return False
+    origin = Origin.from_state(state)
+    if state.has_failed and origin.offset == NO_OFFSET:  # its first record may not be acknowledged yet
+        return False
+    if state.attempt and not state.has_ended and not origin.topic:  # a redrive with a Kafka login stores no position
+        return True
+    ending = await _find_ending(store, member, cancels=False)
+    if ending is not None and ending.outcome == "succeeded":
+        await store.run(store.calls.end_member, member.token, *ending)
+    return ending is None
+
+
 async def _find_ending(store: SetStore, member: SetMember, *, cancels: bool) -> MemberEnding | None:
     """Return how a member that was sent has ended, or None if it runs or can still run."""
     job_id = store.set_id.compute_job_id(member.token)
     calls = get_queue_store(store.sender, member.queue)
     topic = await store.sender.engine.topics.find(member.topic)
-    location = UNIQUE_PARTITION, job_id, NO_OFFSET, ""
     state = await calls.read(job_id)
+    origin = Origin() if state is None else Origin.from_state(state)
+    location = origin.partition, job_id, origin.offset, ""  # a redrive changes it
     if cancels and state is not None and not state.cancel and not state.has_ended:
         await calls.cancel(topic, *location, Origin.from_state(state).keep_ms)
         state = await calls.read(job_id)

@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.sets.additions import CreatorAdditions
-from redbroker.app.jobs.sets.creators import name_next_set
+from redbroker.app.jobs.sets.creators import find_finishing_set, name_next_set
 from redbroker.app.jobs.sets.job_set import BlockingJobSet, JobSet
 from redbroker.app.jobs.sets.members import send_unsent_members
 from redbroker.app.jobs.sets.set_store import SetStore
@@ -48,7 +48,8 @@ class OpenSet:
         self._calls = final.sender.calls
 
     async def __aenter__(self) -> JobSet:
-        return await self._open(name_next_set(self._final.identify_call()))
+        creator = name_next_set(self._final.identify_call())
+        return await self._open(creator, find_finishing_set())
 
     async def __aexit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -56,7 +57,8 @@ class OpenSet:
         await self._leave(has_failed=error is not None)
 
     def __enter__(self) -> BlockingJobSet:
-        return self._calls.run(partial(self._open, name_next_set(self._final.identify_call()))).blocking
+        creator = name_next_set(self._final.identify_call())
+        return self._calls.run(partial(self._open, creator, find_finishing_set())).blocking
 
     def __exit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -64,8 +66,11 @@ class OpenSet:
         self._calls.run(partial(self._leave, has_failed=error is not None))
 
     @runs_in_app_loop
-    async def _open(self, creator: str) -> JobSet:
-        """Store the open set, or find the one that has this creator or unique key, and return its handle."""
+    async def _open(self, creator: str, finishing_id: str) -> JobSet:
+        """Store the open set, or find the one that has this creator or unique key, and return its handle.
+
+        The caller is the final job of the set `finishing_id`, and may pass the key of that set on.
+        """
         sender = self._sender
         final = self._final
         if sender.results is not None or sender.outbox_sends is not None:
@@ -82,6 +87,7 @@ class OpenSet:
             creator=creator,
             unique=hash_to_id("unique", final.options.unique) if final.options.unique else "",
             keep_ms=final.keep_ms,
+            follows=finishing_id if final.options.unique else None,
         )
         is_new = stored_id == self._set_id.id
         self._additions = CreatorAdditions(is_new=is_new)

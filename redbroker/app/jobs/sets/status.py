@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -10,6 +11,7 @@ from pydantic_core import from_json
 from redbroker.app.jobs.job_results import JobError
 from redbroker.app.jobs.sent_job import decode_function_result
 from redbroker.app.jobs.values.tagged_arguments import read_untyped_arguments
+from redbroker.base.error_text import format_error
 from redbroker.wire.records import iter_records
 
 if TYPE_CHECKING:
@@ -47,9 +49,10 @@ class JobSetMember:
     arguments  those that were passed to `add`, by name
     state      unfinished, or else succeeded, failed, expired or cancelled. A successful redrive replaces failed
     result     what the function has returned
-    error      why the job has failed, or why its result could not be stored
+    error      why the job has failed, or why its result could not be stored or built
 
-    Arguments and result have the annotated types only if this process has the function.
+    Arguments and result have the annotated types only if this process has the function. If an argument cannot be
+    built again, all arguments have the form in which they are stored.
     """
 
     id: str
@@ -76,13 +79,25 @@ def describe_set(set_id: SetId, stored: StoredSet) -> JobSetStatus:
     )
 
 
+def _read_json_arguments(stored: Any) -> dict[str, Any]:
+    """Return stored arguments by name, without their annotations. If a tag cannot be read, the tags stay."""
+    with contextlib.suppress(Exception):
+        return read_untyped_arguments(stored)
+    match stored:
+        case [{"plain": dict(plain), "tagged": dict(tagged)}]:
+            return plain | tagged
+    return {}
+
+
 def describe_member(sender: Sender, set_id: SetId, stored: SetMember) -> JobSetMember:
     """Convert a stored member to its public form, with the types that the app of `sender` declares."""
     value = bytes(next(iter_records(stored.batch)).value or b"")
     call = from_json(value)
     function = call["function"]
     queue = sender.queues.get(stored.queue)
-    typed_arguments = None if queue is None else queue._decode_arguments(function, value)
+    typed_arguments = None
+    with contextlib.suppress(Exception):  # a constructor may need what the member has deleted
+        typed_arguments = None if queue is None else queue._decode_arguments(function, value)
     result = None
     error = None
     if stored.result:
@@ -90,11 +105,13 @@ def describe_member(sender: Sender, set_id: SetId, stored: SetMember) -> JobSetM
             result = decode_function_result(sender, stored.queue, function, stored.result)
         except JobError as job_error:
             error = str(job_error)
+        except Exception as build_error:  # a constructor can raise anything
+            error = f"The job has succeeded, but its result cannot be built: {format_error(build_error)}"
     return JobSetMember(
         id=set_id.compute_job_id(stored.token),
         queue=stored.queue,
         function=function,
-        arguments=typed_arguments or read_untyped_arguments(call.get("arguments", {})),
+        arguments=typed_arguments or _read_json_arguments(call.get("arguments", {})),
         state=stored.outcome or "unfinished",
         result=result,
         error=error,

@@ -10,7 +10,8 @@
 --   <id>#<token>     the number of a member
 --   <id>:<number>    "<token> …": the member's job, see `SetMember`
 --   <id>=<number>    "<outcome> <result>" of a member that has ended
---   @<name>          the id of the closed set that has this creator or unique key
+--   @<name>          the id of the closed set that has this creator, or of the running one that has this unique key
+--   @!<unique key>   the id of the last finished set with this key. It has the key while its final job waits or runs
 --
 -- `set_members` has "<id><UNSENT or SENT><number, 10 digits>" for each member that has not ended, all with the score 0.
 -- `set_times` has the ids, scored by the time when a running set is checked next, or when another one is deleted.
@@ -57,9 +58,14 @@ local function member_entry(id, phase, number)
   return string.format('%s%s%010d', id, phase, tonumber(number))
 end
 
--- Returns the id of the closed set with this creator, or of the running one with this unique key, or false.
-local function find_same_set(sets, creator, unique_key)
-  return redis.call('HGET', sets, '@' .. creator) or redis.call('HGET', sets, '@' .. unique_key)
+-- Returns the id of the closed set that has the creator or the unique key of the open `set`, or false.
+--
+-- The caller has found that the final job of the set `ended_id` has ended. `Calls.open_set` describes `follows`.
+local function find_same_set(sets, set, ended_id)
+  local other_id = redis.call('HGET', sets, '@' .. set.creator) or redis.call('HGET', sets, '@' .. set.unique)
+  if other_id or not set.follows then return other_id end
+  local last_id = redis.call('HGET', sets, '@!' .. set.unique)
+  return last_id ~= ended_id and last_id ~= set.follows and last_id
 end
 
 -- Frees a name of the set `id`, unless another set has it.
@@ -78,5 +84,6 @@ local function discard_set(sets, set_times, id, set)
   set.state = 'deleted'
   store_set(sets, id, set)
   free_name(sets, id, set.creator)
+  free_name(sets, id, '!' .. set.unique)
   set_due(set_times, id, 0)
 end

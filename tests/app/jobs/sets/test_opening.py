@@ -1,0 +1,115 @@
+"""A set keeps its unique key until its final job has ended, and no longer."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from redbroker import JobError, RedBroker, Retry
+from redbroker.jobs.changes import QueueChanges
+from redbroker.jobs.emptying import skip_waiting
+from tests.app.jobs.sets.test_job_set import LONG_AGO, Scanner
+from tests.support.remote_engines import redirect
+from tests.support.servers import Server
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
+
+
+async def open_set(function: Any, *arguments: Any, **options: Any) -> Any:
+    async with function.options(unique="a", **options).open_set(*arguments) as job_set:
+        return job_set
+
+
+@pytest.mark.parametrize("way", ["valkey", "worker", "cluster"])
+async def test_the_key_is_taken_while_the_final_job_runs(
+    request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch, way: str
+) -> None:
+    server = request.getfixturevalue("cluster" if way == "cluster" else "valkey")
+    if way == "worker":
+        redirect(monkeypatch, server, kafka=None)
+    app = RedBroker(server.url)
+    begun = []
+    may_end = asyncio.Semaphore(0)
+
+    @app.queue("exports", retry=Retry(attempts=1), drain_s=0).function
+    async def join(end: str) -> None:
+        begun.append(end)
+        await may_end.acquire()
+        assert end == "succeeded"
+
+    async with app:
+        for end in ("succeeded", "failed", "cancelled"):
+            async with join.options(unique="a").open_set("slower") as slower:
+                first = await open_set(join, end)
+                await until(lambda end=end: end in begun)
+            later = await open_set(join, "later")
+            assert slower.id == later.id == first.id
+            if end == "cancelled":
+                await first.final.cancel()
+            else:
+                may_end.release()
+            await asyncio.gather(first.final.result(), return_exceptions=True)
+        may_end.release()
+        async with join.options(unique="a").open_set("slower") as slower:
+            await (await open_set(join, "succeeded")).final.result()
+        assert slower.is_new
+
+
+@pytest.mark.parametrize("end", ["cancel", "empty", "empty log", "trim", "expiry"])
+async def test_the_key_is_free_after_an_end_that_no_process_reports(valkey: Server, end: str) -> None:
+    scanner = Scanner(valkey.url)
+    async with scanner.app.sending():
+        engine: Any = scanner.app.connection.engine
+        topic = engine.topics.get("documents")
+        first = await open_set(scanner.finish, 1, expires=LONG_AGO if end == "expiry" else "1h")
+        if end in ("empty log", "trim"):
+            await engine.log.append_due(topic, 0)
+        if end != "expiry":
+            assert not (await open_set(scanner.finish, 1)).is_new
+        if end == "cancel":
+            await first.final.cancel()
+        elif end == "trim":
+            await engine.log.trim([(topic, 0, 1)])
+        elif end != "expiry":
+            await QueueChanges(engine, "documents").remove_delayed(topic, 0)
+            await skip_waiting(engine, topic, 0, "documents")
+        assert (await open_set(scanner.finish, 1)).is_new
+
+
+async def test_the_key_is_taken_between_two_attempts() -> None:
+    app = RedBroker()
+
+    @app.queue("exports", retry=Retry(attempts=2, backoff_s=600)).function
+    async def join() -> None:
+        raise ValueError
+
+    async with app.test() as t:
+        first = await open_set(join, expires="10s")
+        await t.advance(20)
+        assert not (await open_set(join)).is_new
+        await t.advance("1h")
+        with pytest.raises(JobError):
+            await first.final.result()
+        assert (await open_set(join)).is_new
+
+
+@pytest.mark.parametrize("kind", ["async", "thread", "child"])
+async def test_a_final_job_opens_the_next_set_with_its_key(valkey: Server, kind: str) -> None:
+    app = RedBroker(valkey.url)
+
+    async def crawl_async(depth: int) -> bool:
+        return not depth or (await open_set(crawl, depth - 1)).is_new
+
+    def crawl_blocking(depth: int) -> bool:
+        if not depth:
+            return True
+        with crawl.options(unique="a").open_set(depth - 1) as job_set:
+            pass
+        return job_set.is_new
+
+    crawl = app.queue("pages").function(own_process=kind == "child")(crawl_async if kind == "async" else crawl_blocking)
+    async with app:
+        assert await (await open_set(crawl, 1)).final.result()
