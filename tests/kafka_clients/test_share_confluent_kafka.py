@@ -110,14 +110,15 @@ def test_a_paused_queue_delivers_nothing(cluster: Cluster, topic: str) -> None:
         assert [(each.value(), each.delivery_count()) for each in take(consumer)] == [(b"during", 1)]
 
 
+@pytest.mark.parametrize("suffix", [".dlq", "-failed"])
 def test_jobs_that_it_cannot_handle_become_dead_letters(
-    cluster: Cluster, topic: str, monkeypatch: pytest.MonkeyPatch
+    cluster: Cluster, topic: str, suffix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A member of a job queue of the SDK uses the dead-letter topic of the queue."""
     monkeypatch.setenv("REDBROKER_STORAGE_URL", cluster.storage_url)
     app = RedBroker(cluster.storage_url)
     handled = list[str]()
-    jobs = app.queue(topic, value=str, retry=Retry(attempts=2))
+    jobs = app.queue(topic, value=str, retry=Retry(attempts=2), dlq=topic + suffix)
 
     @jobs.worker
     async def handle(job: str) -> None:
@@ -144,14 +145,15 @@ def test_jobs_that_it_cannot_handle_become_dead_letters(
                 consumer.acknowledge(message, AcknowledgeType[message.value().decode().upper()])
         assert sorted(deliveries) == [(b"reject", 1), (b"release", 1), (b"release", 2)]
         consumer.commit_sync()
-        wait_until(lambda: len(command("dlq", "list", f"{topic}.dlq", "--format", "json").json) == 2)
-    letters = {each["cause"]: each for each in command("dlq", "list", f"{topic}.dlq", "--format", "json").json}
+        wait_until(lambda: len(command("dlq", "list", topic + suffix, "--format", "json").json) == 2)
+    letters = {each["cause"]: each for each in command("dlq", "list", topic + suffix, "--format", "json").json}
     assert [(each["topic"], each["group"]) for each in letters.values()] == [(topic, topic)] * 2
     assert letters["Offset delivery count exceeded the threshold."]["attempts"] == 2
     rejected = letters["Offset rejected by client."]
-    shown = command("dlq", "show", f"{topic}.dlq", f"{rejected['partition']}:{rejected['offset']}").out
+    shown = command("dlq", "show", topic + suffix, f"{rejected['partition']}:{rejected['offset']}").out
     assert "header     a=b\n" in shown
     assert "header     job-unique=order-7\n" in shown
-    assert command("queue", "redrive", topic, "--yes").out == f"resent 2 records: 2 to {topic}\n"
+    source = [] if suffix == ".dlq" else ["--from", topic + suffix]
+    assert command("queue", "redrive", topic, "--yes", *source).out == f"resent 2 records: 2 to {topic}\n"
     asyncio.run(work(2))
     assert sorted(handled) == ["reject", "release"]

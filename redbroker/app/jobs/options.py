@@ -8,7 +8,7 @@ from typing import Any
 
 from redbroker.app.retries import Retry, check_job_retry
 from redbroker.app.topics.declared import DeclaredTopic
-from redbroker.engine.metadata.configs import DLQ, default_dlq_name
+from redbroker.engine.metadata.configs import default_dlq_name
 from redbroker.engine.metadata.topic import check_topic_argument
 from redbroker.engine.shares.limits import NO_LIMIT, Limit
 from redbroker.engine.shares.shares import ShareLimits
@@ -106,8 +106,7 @@ class QueueOptions:
         The delivery limit is high, so that those workers do not give up on a job before this SDK would.
 
         Only a dead-letter topic with the default name is stored in Kafka's config, because Kafka's rules for such
-        topics would apply to any other name. Another name is stored in RedBroker's own config `DLQ`, which only serves
-        to find that topic, as the commands do.
+        topics would apply to any other name. `Queue.begin` stores another name in RedBroker's own config `DLQ`.
         """
         configs = {
             "share.auto.offset.reset": "earliest",
@@ -118,8 +117,6 @@ class QueueOptions:
         }
         if self.dlq == default_dlq_name(self.name):
             configs["errors.deadletterqueue.topic.name"] = self.dlq
-        elif self.dlq is not None:
-            configs[DLQ] = self.dlq
         return configs
 
     def get_priority_topic(self, priority: Priority) -> str:

@@ -56,7 +56,7 @@ from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.late_module import LateModule
 from redbroker.base.types import format_record_position
-from redbroker.engine.metadata.configs import KEEP
+from redbroker.engine.metadata.configs import DLQ, KEEP, default_dlq_name
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.changes import STORE_TIMEOUT_S
@@ -627,6 +627,21 @@ class Queue(Generic[V]):
         }
         if missing_configs:
             await call_with_retries(lambda: store.set_configs(missing_configs), STORE_TIMEOUT_S)
+        await self._store_dlq(stored_configs.get(DLQ, ""))
+
+    async def _store_dlq(self, stored_dlq: str) -> None:
+        """Store a dead-letter topic that has not the default name. Only a process that runs jobs replaces another."""
+        dlq = self.options.dlq
+        if dlq is None or dlq == default_dlq_name(self.name):
+            dlq = ""
+        if dlq == stored_dlq or (stored_dlq and not self.workers):
+            return
+        try:
+            await call_with_retries(lambda: self._waiting_jobs.store.set_configs({DLQ: dlq}), STORE_TIMEOUT_S)
+        except KafkaError as error:
+            if error.code not in (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED):
+                raise
+            log.warning("Queue %s: dlq= has no effect on Kafka clients and commands. %s", self.name, error.message)
 
     async def keep_schedules(self) -> None:
         """Store the schedules again when Redis has lost its data, or the topic was deleted. Runs until cancelled."""

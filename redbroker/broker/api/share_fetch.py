@@ -20,6 +20,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Mapping
+from functools import partial
 from time import monotonic
 from typing import Any
 
@@ -138,6 +139,7 @@ async def share_fetch(request: Any, ctx: RequestContext) -> Any:
     if only_renews and (request.max_wait_ms or request.min_bytes or request.max_bytes or request.max_records):
         raise KafkaError(ErrorCode.INVALID_REQUEST, "With is_renew_ack, all limits must be 0.")
     session = await open_session(request, ctx)
+    session.may_write = partial(ctx.allows, Permission.WRITE_TOPIC)
     acknowledge_errors = await apply_acknowledgements(request, session, ctx, allows_renew=only_renews)
     outcomes: Outcomes = {}
     if request.share_session_epoch == END_EPOCH:

@@ -23,7 +23,7 @@ from redbroker.broker.requests.config_resources import (
     require_config_permission,
 )
 from redbroker.broker.requests.pacing import iterate_in_turns
-from redbroker.engine.metadata.configs import KEEP
+from redbroker.engine.metadata.configs import DLQ, KEEP
 from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import Config
@@ -78,6 +78,7 @@ async def alter_resources(request: Any, response_struct: Struct, plan_changes: P
             changes = plan_changes(resource, current)
             if resource.resource_type == ConfigResourceType.GROUP:
                 await require_keep_permission(resource.resource_name, changes, current, ctx)
+                require_dlq_permission(changes, current, ctx)
             if request.validate_only:
                 await store_changes(changes.set, changes.unset, validate_only=True)
             else:
@@ -108,10 +109,25 @@ async def require_keep_permission(
         ctx.require(Permission.ALTER_CONFIGS_TOPIC, topic_name)
 
 
+def require_dlq_permission(changes: ConfigChanges, current: CurrentConfigs, ctx: RequestContext) -> None:
+    """Raise TOPIC_AUTHORIZATION_FAILED if the client names a dead-letter topic that it may neither create nor write to.
+
+    Otherwise a member with more permissions would copy this client's jobs there.
+    """
+    topic_name = changes.set.get(DLQ)
+    if topic_name and topic_name != current.overrides.get(DLQ) and not may_create(topic_name, ctx):
+        ctx.require(Permission.WRITE_TOPIC, topic_name)
+
+
+def may_create(topic_name: str, ctx: RequestContext) -> bool:
+    """Return whether the client may create a topic with this name."""
+    may_create_any = ctx.allows(Permission.CREATE_CLUSTER, quiet=True)
+    return may_create_any or ctx.allows(Permission.CREATE_TOPIC, topic_name, quiet=True)
+
+
 async def is_creating(topic_name: str, ctx: RequestContext) -> bool:
     """Return whether the client counts as the creator of a topic: it may create it, and it has never had a record."""
-    may_create_any = ctx.allows(Permission.CREATE_CLUSTER, quiet=True)
-    if not may_create_any and not ctx.allows(Permission.CREATE_TOPIC, topic_name, quiet=True):
+    if not may_create(topic_name, ctx):
         return False
     await ctx.engine.topics.reload()  # another worker may have just created it
     topic = ctx.engine.topics.get(topic_name)

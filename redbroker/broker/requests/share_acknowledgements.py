@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -50,6 +51,7 @@ async def apply_acknowledgements(
     topics = await find_topics(ctx, Permission.READ_TOPIC, [topic_id for topic_id, _ in batches_by_partition])
     settings = ctx.engine.topics.configs.group_settings(session.group)
     limits = ShareLimits.of(settings)
+    on_dead = partial(ctx.engine.dead_letters.copy, may_write=partial(ctx.allows, Permission.WRITE_TOPIC))
 
     async def acknowledge_partition(topic_or_error: Topic | ErrorCode, partition: Partition) -> KafkaError | None:
         """Apply all acknowledgements of one partition and return None, or apply none and return the error."""
@@ -63,7 +65,7 @@ async def apply_acknowledgements(
                 message = "The group cannot renew locks. Fix: set its config share.renew.acknowledge.enable to true."
                 return KafkaError(ErrorCode.INVALID_RECORD_STATE, message)
             share = ctx.engine.shares.of(topic, partition_index, session.group)
-            lost_locks = await share.acknowledge(session.member, limits, acknowledgements, strict=True)
+            lost_locks = await share.acknowledge(session.member, limits, acknowledgements, strict=True, on_dead=on_dead)
         except KafkaError as error:
             return error
         if not lost_locks:

@@ -31,6 +31,7 @@ from redbroker.machines.share_group import ShareGroup
 if TYPE_CHECKING:
     from redbroker.broker.state.connection_state import ConnectionState
     from redbroker.engine import Engine
+    from redbroker.engine.shares.dead_letters import MayWrite
 
 log = logging.getLogger("redbroker.broker.share_sessions")
 
@@ -47,7 +48,7 @@ class ShareSession:
     The member may have locked records of the partitions in `holding`.
     """
 
-    __slots__ = ("connection", "epoch", "group", "holding", "member", "partitions", "reader", "user")
+    __slots__ = ("connection", "epoch", "group", "holding", "may_write", "member", "partitions", "reader", "user")
 
     def __init__(self, engine: Engine, group: str, member: str, connection: ConnectionState, user: str) -> None:
         self.group = group
@@ -55,6 +56,7 @@ class ShareSession:
         self.connection = connection
         self.user = user
         self.epoch = 1
+        self.may_write: MayWrite = lambda name: False  # each ShareFetch sets it for its client
 
         async def group_exists() -> bool:
             await engine.topics.reload()  # also loads the group's newest configs, which set its start offset
@@ -68,7 +70,7 @@ class ShareSession:
             group,
             member,
             rules=lambda: ShareRules.of(engine.topics.configs.group_settings(group)),
-            on_dead=engine.dead_letters.copy,
+            on_dead=lambda share, ranges: engine.dead_letters.copy(share, ranges, self.may_write),
             recent=True,
             exists=group_exists,
         )

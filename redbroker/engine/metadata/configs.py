@@ -140,9 +140,11 @@ class Configs:
     def group_settings(self, group: str) -> Settings:
         """Return the settings for a group: those of the engine, replaced by the group's configs."""
         if group in self._group_configs and group not in self._group_settings:
-            self._group_settings[group] = self._settings.model_copy(
-                update=to_group_settings(self._group_configs[group])
-            )
+            configs = self._group_configs[group]
+            settings = self._settings.model_copy(update=to_group_settings(configs))
+            if DLQ in configs and not settings.group_share_dlq_topic:
+                settings = settings.model_copy(update={"group_share_dlq_topic": configs[DLQ]})
+            self._group_settings[group] = settings
         return self._group_settings.get(group, self._settings)
 
     def read(self, broker: Mapping[str, bytes], groups: Mapping[str, bytes]) -> bool:

@@ -5,19 +5,22 @@ this process dies, their lock ends and another caller copies them: a dead letter
 
 A dead letter goes to the partition with the number of its record, and says in its headers where that is. Key and value
 are copied if the group wants it, with the record's headers. A cancelled job of a queue gets no dead letter.
+
+A job queue can name any topic in `queue.dlq`. Unless Kafka's rules admit that topic, the caller needs the permission to
+write to it. Otherwise the jobs stay for another caller.
 """
 
 from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.engine.log.log import Append, Read
-from redbroker.engine.metadata.configs import default_dlq_name
+from redbroker.engine.metadata.configs import DLQ, default_dlq_name
 from redbroker.engine.shares.shares import EXHAUSTED
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch, iter_records, read_header
 
@@ -44,6 +47,9 @@ HEADER_OVERHEAD = 10
 MESSAGES = {True: "Offset delivery count exceeded the threshold.", False: "Offset rejected by client."}
 """Kafka's reason for a dead letter, by whether the record has had all its attempts."""
 
+MayWrite = Callable[[str], bool]
+"""Returns whether the client for which records are copied may write to the topic with this name."""
+
 
 class DeadLetters:
     """Copies dead letters in the background."""
@@ -54,23 +60,25 @@ class DeadLetters:
         self._topics = topics
         self._tasks = TaskSet()
 
-    def copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
+    def copy(
+        self, share: SharePartition, ranges: Sequence[AcquiredRange], may_write: MayWrite = lambda name: False
+    ) -> None:
         """Start a task that copies these ranges to the group's dead-letter topic, and then finishes them."""
-        self._tasks.start(self._copy(share, ranges))
+        self._tasks.start(self._copy(share, ranges, may_write))
 
     async def close(self) -> None:
         """Stop copying. Another process copies the remaining records when their locks end."""
         await self._tasks.stop()
 
-    async def _copy(self, share: SharePartition, ranges: Sequence[AcquiredRange]) -> None:
+    async def _copy(self, share: SharePartition, ranges: Sequence[AcquiredRange], may_write: MayWrite) -> None:
         """Copy ranges to the dead-letter topic, and finish them. Log errors instead of raising them.
 
-        If the topic cannot be used, the records are finished without a copy, with a warning.
+        If a group without `queue.dlq` cannot use its topic, the records are finished without a copy, with a warning.
         """
         settings = self._topics.configs.group_settings(share.group)
         partition_name = share.partition.name
         try:
-            target = await self._find_target(share.group, settings)
+            target = await self._find_target(share.group, settings, may_write)
             if isinstance(target, str):
                 log.warning("Group %r: records of %s have no dead letters: %s", share.group, partition_name, target)
             else:
@@ -84,8 +92,28 @@ class DeadLetters:
         except Exception:
             log.exception("Group %r: copying dead letters of %s failed", share.group, partition_name)
 
-    async def _find_target(self, group: str, settings: Settings) -> Topic | str:
-        """Return the group's dead-letter topic, or a sentence that says why it cannot be used.
+    async def _find_target(self, group: str, settings: Settings, may_write: MayWrite) -> Topic | str:
+        """Return the topic for the group's dead letters, or why it has none. Raises KafkaError if they must wait."""
+        configs = self._topics.configs.get_group_configs(group)
+        name = configs.get(DLQ)
+        kafka_target = await self._find_kafka_target(group, settings)
+        if not name:
+            return kafka_target
+        queue_target = await self._topics.find(name) if may_write(name) else None
+        if not isinstance(kafka_target, str):
+            # The default name is left over from before the queue had `dlq=`. Another one is an operator's choice.
+            is_chosen = configs.get("errors.deadletterqueue.topic.name") not in (None, default_dlq_name(group))
+            return kafka_target if is_chosen or queue_target is None else queue_target
+        if queue_target is None:
+            raise KafkaError(
+                ErrorCode.TOPIC_AUTHORIZATION_FAILED,
+                f"The topic {name!r:.260} does not exist, or the client may not write to it. Fix: create it, and"
+                " give the Kafka clients of this queue the permission Write on it.",
+            )
+        return queue_target
+
+    async def _find_kafka_target(self, group: str, settings: Settings) -> Topic | str:
+        """Return the group's dead-letter topic by Kafka's rules, or a sentence that says why it cannot be used.
 
         A missing topic is created if the settings allow it.
         """

@@ -283,6 +283,7 @@ class SharePartition:
         leader_epoch: int = -1,
         *,
         strict: bool = False,
+        on_dead: Callable[[SharePartition, Sequence[AcquiredRange]], None] | None = None,
     ) -> list[int]:
         """Apply acknowledgements, sorted by offset. They are as durable as appends with acks=all.
 
@@ -291,15 +292,15 @@ class SharePartition:
         such index is returned. With the `leader_epoch` of the records, none applies to a record that has the same
         offset since a failover.
 
-        Records that become dead letters are passed to `Shares.on_dead`.
+        Records that become dead letters are passed to `on_dead`, by default to `Shares.on_dead`.
         """
         owner = f"={member}"
         if strict:
-            return await self._acknowledge(owner, limits, acknowledgements, leader_epoch, strict=True)
+            return await self._acknowledge(owner, limits, acknowledgements, leader_epoch, strict=True, on_dead=on_dead)
         lost_indexes: list[int] = []
         for start in range(0, len(acknowledgements), ACKNOWLEDGEMENTS_PER_CALL_MAX):
             chunk = acknowledgements[start : start + ACKNOWLEDGEMENTS_PER_CALL_MAX]
-            lost_in_chunk = await self._acknowledge(owner, limits, chunk, leader_epoch, strict=False)
+            lost_in_chunk = await self._acknowledge(owner, limits, chunk, leader_epoch, strict=False, on_dead=on_dead)
             lost_indexes += [start + index for index in lost_in_chunk]
         return lost_indexes
 
@@ -317,6 +318,7 @@ class SharePartition:
         leader_epoch: int,
         *,
         strict: bool,
+        on_dead: Callable[[SharePartition, Sequence[AcquiredRange]], None] | None = None,
     ) -> list[int]:
         """Run acknowledge.lua once. Return the indexes of acknowledgements for records that `owner` does not hold."""
         keys = self.partition.keys
@@ -330,7 +332,8 @@ class SharePartition:
         # The reply has the positions of lost acknowledgements, counted from 1, and then the new dead letters.
         lost_indexes = [position - 1 for position in reply if isinstance(position, int)]
         if dead_ranges := [AcquiredRange._make(fields) for fields in reply[len(lost_indexes) :]]:
-            self._shares.on_dead(self, dead_ranges)
+            on_dead = on_dead or self._shares.on_dead
+            on_dead(self, dead_ranges)
         return lost_indexes
 
     async def release_member(self, member: str, *, uncounted: bool = False) -> int:
