@@ -192,6 +192,7 @@ ENDLESS_LOOPS = {
     "base/periodic.py": "keep_running",
     # An error stops the runner or the app: their supervisor gets it.
     "app/handlers/runner.py": "_read_records _commit_regularly",
+    "app/jobs/lending/deadlocks.py": "run",
     "app/jobs/limits/limiter.py": "run",
     "app/jobs/limits/parked_jobs.py": "run",
     "app/jobs/locks.py": "renew_regularly soften_regularly",

@@ -26,6 +26,7 @@ from redbroker.app.jobs.executor import JobExecutor
 from redbroker.app.jobs.fetcher import JobFetcher
 from redbroker.app.jobs.finished_jobs import FinishedJobs
 from redbroker.app.jobs.job_processor import JobProcessor
+from redbroker.app.jobs.lending.deadlocks import DeadlockWatch
 from redbroker.app.jobs.lending.lent_slots import Demand, LentSlots
 from redbroker.app.jobs.lending.search_pace import SearchPace
 from redbroker.app.jobs.limits.last_permits import keep_last_permits
@@ -202,6 +203,15 @@ class QueueRunner(Runner):
             limiter=self._limiter,
             outages=self._job_outages,
         )
+        self._deadlocks = DeadlockWatch(
+            queue,
+            worker,
+            sender,
+            running=self._jobs.running,
+            slots=self._lent_slots,
+            find_function=processor.find_function,
+            list_outages=self._job_outages.list_outages,
+        )
         self._executor: JobExecutor = JobExecutor(
             queue,
             worker,
@@ -302,7 +312,7 @@ class QueueRunner(Runner):
     def list_due_steps(self) -> list[DueStep]:
         """Return the heartbeats, reads, acknowledgements and scheduled sends that should succeed now."""
         due_steps = self._membership.list_due_steps() + self._fetcher.list_due_steps()
-        due_steps += self._lent_slots.list_due_steps()
+        due_steps += self._lent_slots.list_due_steps() or self._deadlocks.list_due_steps()
         for locked_partition in self._locks.partitions:
             due_steps += locked_partition.list_due_steps()
         for scheduler in self._schedulers:
@@ -332,6 +342,7 @@ class QueueRunner(Runner):
         # `_drain` cancels these tasks first. Renewals and reports continue until the last job has ended.
         background_work = [self._membership.run(), self._finished_jobs.run(), self._outage_reporter.run()]
         background_work.append(self._job_outages.run())
+        background_work.append(self._deadlocks.run())
         background_work += [scheduler.run() for scheduler in self._schedulers]
         if self._has_real_redis and self._firm_locks.depends_on_function:
             background_work.append(self._firm_locks.soften_regularly(self._locks))

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, NamedTuple
 
 from typing_extensions import TypeVar
 
-from redbroker.app.calls.result_waits import ON_RESULT_WAIT, report_result_wait
+from redbroker.app.calls.result_waits import ON_RESULT_WAIT, report_poll, report_result_wait
 from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.duplicates import parse_first_id
 from redbroker.app.jobs.job_results import JobError, decode_result, has_succeeded
@@ -367,7 +367,12 @@ class SentJob(Generic[R]):
     async def _load_status(self) -> JobStatus | None:
         """Load the status once, without retries."""
         first, job = await self._load_first()
-        return None if job is None else await first._find_status(job)
+        if job is None:
+            return None
+        status = await first._find_status(job)
+        if not status.has_ended:
+            report_poll(status.queue, status.id)
+        return status
 
     async def _find_status(self, job: LoadedJob) -> JobStatus:
         """Return the status for the loaded state. A job that has left its queue without a result has ended."""

@@ -24,6 +24,7 @@ from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, TypeVar
 
+from redbroker.app.jobs.lending.polls import Polls
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.folded_log import Reminders
 from redbroker.base.progress import DueStep
@@ -90,6 +91,8 @@ class LentSlots:
         self._lenders = set["LockedJob"]()
         self._parent_functions = Counter[str | None]()  # of the jobs in `waits` that have `result=` themselves
         self._answer_count = 0
+        self._polls = dict["LockedJob", Polls]()
+        self._has_new_wait = asyncio.Event()
         # The jobs that gave up a wait while no job could start: the awaited queue, and the failures until then.
         self._gave_up = dict["LockedJob", tuple[str, int]]()
         self.waits = dict["LockedJob", Counter[tuple[str, str]]]()
@@ -108,6 +111,19 @@ class LentSlots:
     def is_lender(self, job: LockedJob) -> bool:
         """Return whether a job waits for a result."""
         return job in self._lenders
+
+    def list_awaited(self, job: LockedJob) -> list[tuple[str, str]]:
+        """Return the queues and ids of the jobs for which a job waits, with `result()` or by polling."""
+        awaited_jobs = list(self.waits.get(job, ()))
+        if job in self._polls:
+            awaited_jobs += self._polls[job].list_polled(self._loop.time())
+        return awaited_jobs
+
+    async def wait_for_waits(self) -> None:
+        """Return as soon as a running job has waited for a result, or has read a status."""
+        if not self.waits and not self._polls:
+            self._has_new_wait.clear()
+            await self._has_new_wait.wait()
 
     def count_free(self) -> int:
         """Return how many jobs can start in lent slots. That is 0 while an ordinary slot is free."""
@@ -152,7 +168,7 @@ class LentSlots:
         return 0 < len(self._lenders) < len(self._running) and self._waits_for_itself() and self.may_borrow(job)
 
     def report(self, job: LockedJob, event: WaitEvent, queue: str, job_id: str) -> None:
-        """Note that a job begins or ends a wait for the job `job_id` of `queue`. It works in any event loop."""
+        """Note that a job polls the job `job_id` of `queue`, or begins or ends a wait for it, in any event loop."""
         with contextlib.suppress(RuntimeError):  # the event loop is closed
             if asyncio.get_running_loop() is self._loop:
                 self._note_event(job, event, queue, job_id)
@@ -161,10 +177,26 @@ class LentSlots:
 
     def _note_event(self, job: LockedJob, event: WaitEvent, queue: str, job_id: str) -> None:
         # A task or a thread of a job can outlive it. Its waits do not count then.
-        if event == "began" and job in self._running:
+        if job not in self._running:
+            return
+        self._has_new_wait.set()
+        if event in ("polled", "gave_up"):
+            self._note_poll(job, queue, job_id)
+        if event == "began":
             self._begin_wait(job, queue, job_id)
-        elif (queue, job_id) in self.waits.get(job, ()):
+        elif event != "polled" and (queue, job_id) in self.waits.get(job, ()):
             self._end_wait(job, queue, job_id, is_answered=event == "answered")
+
+    def _note_poll(self, job: LockedJob, queue: str, job_id: str) -> None:
+        """Note a read of a status, unless it is that of the job itself or its set: that is a check for a cancel."""
+        membership = read_set_header(job.record)
+        is_own_set = membership is not None and membership[0].id == job_id
+        if job.task is None or is_own_set or job_id == read_job_id(job.record):
+            return
+        if job not in self._polls:
+            self._polls[job] = Polls()
+            job.task.add_done_callback(lambda _: self._polls.pop(job))
+        self._polls[job].add(queue, job_id, self._loop.time())
 
     def _begin_wait(self, job: LockedJob, queue: str, job_id: str) -> None:
         if job not in self.waits:

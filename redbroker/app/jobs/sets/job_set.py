@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any, ParamSpec
 
+from redbroker.app.calls.result_waits import report_poll
 from redbroker.app.jobs.job_results import JobError
 from redbroker.app.jobs.sent_job import REQUEST_TIMEOUT_S, BlockingSentJob, SentJob
 from redbroker.app.jobs.sets.additions import Additions, MemberAdditions
@@ -157,6 +158,8 @@ class JobSet:
         with contextlib.suppress(SetGoneError):
             store = await self._open_store(REQUEST_TIMEOUT_S)
             if stored := await store.run(store.calls.read_set):
+                if stored.unfinished:
+                    report_poll(store.set_id.queue, stored.id)
                 return describe_set(store.set_id, stored)
         return None
 
