@@ -260,6 +260,8 @@ class JobProcessor:
         handler = self._apply_time_limits(callee, record) if TIME_LIMITS_HEADER in header_names else callee.handler
         handler.check_threads()
         is_in_set = attempt is not None and SET_HEADER in header_names
+        if is_in_set and (delay_ms := await self.sets.find_final_delay_ms(record)):
+            return GiveBack(delay_ms)
         if is_in_set and not await self._admit_member(job, attempt, callee.retry):
             return None
         if attempt is not None and job.attempt > 1 and await self._is_stored_as_expired(record):

@@ -24,7 +24,6 @@ from redbroker.engine.shares.limits import WHOLE_QUEUE, Limit
 from redbroker.jobs.store import CHECKED_KEYS_MAX, HELD_KEYS_MAX, HeldKey
 
 if TYPE_CHECKING:
-
     from redbroker.app.jobs.limits.job_keys import KeyTemplate
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.client.clock import Clock

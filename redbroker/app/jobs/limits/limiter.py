@@ -37,7 +37,6 @@ from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.store import PERMITS_PER_CALL_MAX
 
 if TYPE_CHECKING:
-
     from redbroker.app.jobs.limits.job_keys import KeyTemplate
     from redbroker.app.jobs.limits.last_permits import RenewPermits
     from redbroker.app.jobs.locked_partition import LockedJob

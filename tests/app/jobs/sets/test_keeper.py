@@ -8,7 +8,8 @@ import time
 
 import pytest
 
-from redbroker import Job, JobError, RedBroker, Retry
+from redbroker import Job, JobError, Producer, RedBroker, Retry, TryAgain
+from redbroker.base.resent_header import build_resent_headers
 from tests.app.jobs.sets.test_job_set import Scanner
 from tests.manual.test_queues_page import read_blocks
 from tests.support.servers import Server, wait_until
@@ -141,6 +142,35 @@ async def test_the_final_job_waits_for_a_redriven_member(valkey: Server, final: 
         await until(lambda: seen_states, 40)
         assert (await job_set.final.status()).attempt == 1
     assert seen_states == ["succeeded"]
+
+
+async def test_a_retry_waits_for_a_member_that_was_resent_as_with_a_kafka_login() -> None:
+    app = RedBroker()
+    queue = app.queue("documents", retry=Retry(attempts=2))
+    records = []
+    seen_states = []
+
+    @queue.function
+    async def read(job: Job) -> None:
+        records.append(job.record)
+        if len(records) <= 3:
+            raise TryAgain("10m" if len(records) == 3 else "1s")
+
+    @queue.function
+    async def publish(job: Job) -> None:
+        seen_states.append((await anext(job.set.members())).state)
+        if job.attempt == 1:
+            raise TryAgain("5m")
+
+    async with app.test() as t:
+        async with publish.open_set() as job_set:
+            await job_set.add(read)
+        await t.advance("1m")
+        headers = build_resent_headers(records[0], "documents", b"documents:0:0")
+        async with Producer(app.connection) as producer:
+            await producer.send("documents", records[0].value, headers=headers)
+        await t.advance("11m")
+    assert seen_states == ["failed", "succeeded"]
 
 
 async def test_the_final_job_does_not_wait_for_a_repair_that_fails(valkey: Server) -> None:
