@@ -10,6 +10,7 @@ import atexit
 import inspect
 import sys
 import threading
+from types import FrameType
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -75,3 +76,8 @@ def forget_exit_functions() -> None:
 def run_exit_functions() -> None:
     """Call the functions of `atexit`, in a process that ends with `os._exit`."""
     atexit._run_exitfuncs()
+
+
+def get_thread_frame(thread_id: int) -> FrameType | None:
+    """Return the frame that a thread runs now, or None if the thread has ended."""
+    return sys._current_frames().get(thread_id)

@@ -20,6 +20,8 @@ log = logging.getLogger(get_earlier_logger_name("redbroker.app.app"))
 
 CLOSE_INTERVAL_S = 1.0
 CLOSE_TIMEOUT_S = 2.0
+IN_FAILED_TRANSACTION = 3
+"""A status of a connection in libpq."""
 
 
 def call_with_connections(function: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
@@ -119,6 +121,20 @@ def forget_connections() -> list[Any]:
     inherited = [*inherited, *pools.values()]
     pools.clear()
     return inherited
+
+
+def mark_failed_transactions() -> None:
+    """Make each `atomic()` of this thread roll back if PostgreSQL has aborted it, as after a cancelled query.
+
+    Django would otherwise take the end of the block for a commit, and call the functions of `on_commit`.
+    """
+    if "django.db.backends.postgresql.base" not in sys.modules:  # Django may even be half imported
+        return
+    connections = _get_connections()
+    for connection in connections.all(initialized_only=True) if connections else []:
+        is_in_transaction = connection.vendor == "postgresql" and connection.in_atomic_block and connection.connection
+        if is_in_transaction and connection.connection.info.transaction_status == IN_FAILED_TRANSACTION:
+            connection.set_rollback(True)
 
 
 def _close_all() -> None:

@@ -21,9 +21,12 @@ class SoftTimeout(Exception):
 
     - It is no TimeoutError, so that network clients do not take it for their own.
     - It interrupts sleeps, and waits for sockets, locks and programs. Code in C that ignores signals finishes first.
+    - During a query of PostgreSQL, the queries of the child are cancelled first, which may take up to a few seconds.
+      That works with psycopg 3, and with psycopg2 under Django or SQLAlchemy. A query of plain psycopg2 finishes first.
     - The child process gets the signal SIGUSR1 for it, and is replaced after the job.
     - The time begins with the function. Hooks are not interrupted, but they count for `timeout_s`.
-    - In `app.test()`, `t.advance` raises it. There, a blocking call such as `time.sleep` finishes first.
+    - In `app.test()`, `t.advance` raises it. There, a blocking call such as `time.sleep` finishes first, and no
+      query is cancelled.
     """
 
     def __init__(self, message: str = "The function took longer than soft_timeout_s.") -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dis
 import logging
 import os
 import signal
@@ -17,23 +18,30 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from types import FrameType
+from typing import NoReturn
 
+from redbroker.app.calls.django_connections import mark_failed_transactions
 from redbroker.app.calls.processes.messages import send
 from redbroker.app.calls.processes.progress import Progress
+from redbroker.app.calls.processes.queries import QueryCanceller, cancel_queries, find_database_call
 from redbroker.app.calls.soft_timeout import SoftTimeout
 
 UNINTERRUPTED_CODE = frozenset({send.__code__, Progress.report.__code__, logging.Handler.handle.__code__})
 """Half a message would break the connection to the app, and log handlers swallow exceptions."""
 UNINTERRUPTED_MODULES = ("redbroker.client.serializers", "redbroker.app.jobs.signature", "redbroker.app.jobs.values")
 """They encode values, and would take the exception for a fault of the value. None of them waits."""
+BLOCK_OPENERS = ("__enter__", "begin", "begin_nested")
+"""SQLAlchemy begins a transaction before `__enter__`."""
 
 
 class SoftLimit:
     """The soft time limit of one call in a child. `calls` is the connection to the app."""
 
+    _canceller: QueryCanceller
+
     def __init__(self, calls: socket.socket) -> None:
         self._calls = calls
-        self._seconds: float | None = None  # None outside of the function
+        self._seconds: float | None = None  # None outside of the function, and after SoftTimeout
         self._awaited_frame: FrameType | None = None
         self._has_expired = False
 
@@ -41,34 +49,76 @@ class SoftLimit:
     def enforce(self, seconds: float) -> Iterator[None]:
         """Raise SoftTimeout in the block after `seconds`. Call this in the main thread."""
         signal.signal(signal.SIGUSR1, self._on_signal)  # it stays, because a late signal would else end the process
-        self._seconds = seconds
-        try:
-            send(self._calls, "soft_limit", seconds)
-            yield
-        finally:
-            self._seconds = None
+        self._canceller = QueryCanceller()
+        with self._canceller.running():
+            self._seconds = seconds
+            try:
+                send(self._calls, "soft_limit", seconds)
+                yield
+            finally:
+                self._seconds = None
+                if self._has_expired:
+                    sys.setprofile(None)
+                    cancel_queries()  # those of other threads would outlive this child
 
     def _on_signal(self, _: int, frame: FrameType | None) -> None:
         """Raise SoftTimeout: now, or when the outermost call that must not be interrupted returns."""
-        if self._seconds is None or self._has_expired:
+        if self._seconds is None or (self._has_expired and not self._canceller.has_given_up):
             return
         self._has_expired = True
+        self._awaited_frame = self._find_uninterrupted_call(frame)
+        if self._awaited_frame is None:
+            self._raise()
+        self._canceller.wake()
+        # Trying again later would not do: a function that logs in a loop is nearly always in such a call.
+        sys.setprofile(self._raise_when_safe)
+
+    def _find_uninterrupted_call(self, frame: FrameType | None) -> FrameType | None:
+        """Return the frame in a stack that must return before SoftTimeout is raised, or None."""
+        database_call = None
+        if frame is not None and not self._canceller.has_given_up:
+            database_call = find_database_call(frame)
+            if database_call is None and frame.f_globals is vars(contextlib):  # it may begin or end a transaction
+                database_call = frame if frame.f_code.co_name in ("__enter__", "__exit__") else None
+        outermost = None
         while frame is not None:
             module = str(frame.f_globals.get("__name__"))
-            if frame.f_code in UNINTERRUPTED_CODE or module.startswith(UNINTERRUPTED_MODULES):
-                self._awaited_frame = frame
+            if frame is database_call or frame.f_code in UNINTERRUPTED_CODE or module.startswith(UNINTERRUPTED_MODULES):
+                outermost = frame
             frame = frame.f_back
+        return outermost
+
+    def _raise_when_safe(self, frame: FrameType, event: str, callee: object) -> None:
+        """Raise SoftTimeout in place of the result or the error of the awaited frame. This is a profile function.
+
+        If that frame leaves a block open, raise it at one of the next calls, so that the block is closed.
+        """
+        if self._seconds is None:
+            return
         if self._awaited_frame is None:
-            raise self._build_error()
-        # Trying again later would not do: a function that logs in a loop is nearly always in such a call.
-        sys.setprofile(self._raise_at_return)
-
-    def _raise_at_return(self, frame: FrameType, event: str, _: object) -> None:
+            self._awaited_frame = self._find_uninterrupted_call(frame)
+        if self._awaited_frame is None and event == "c_call" and getattr(callee, "__name__", "") != "__exit__":
+            self._raise()
         if event == "return" and frame is self._awaited_frame:
-            raise self._build_error()  # Python then removes this profile function
+            self._awaited_frame = None
+            if not _leaves_block_open(frame):
+                self._raise()
 
-    def _build_error(self) -> SoftTimeout:
-        return SoftTimeout(f"The function took longer than soft_timeout_s ({self._seconds}).")
+    def _raise(self) -> NoReturn:
+        """Leave the database connections to the function, and raise SoftTimeout."""
+        seconds = self._seconds
+        self._seconds = None
+        self._canceller.stop()
+        mark_failed_transactions()
+        raise SoftTimeout(f"The function took longer than soft_timeout_s ({seconds}).")
+
+
+def _leaves_block_open(frame: FrameType) -> bool:
+    """Return whether a frame that returns now has yielded, or has begun a `with` block, such as a transaction."""
+    instruction = dis.opname[frame.f_code.co_code[frame.f_lasti]]
+    if instruction in ("YIELD_VALUE", "RESUME"):  # since Python 3.13, it has already moved on
+        return True
+    return instruction.startswith("RETURN") and frame.f_code.co_name in BLOCK_OPENERS
 
 
 SOFT_LIMIT = ContextVar[SoftLimit]("redbroker_soft_limit")
