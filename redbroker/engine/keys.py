@@ -93,7 +93,7 @@ Partition: rb:{TOPIC:PARTITION}:…
     shares:<GROUP>:held  zset     "<first> <last> <attempts> <due> <owner>": ranges in flight, by the first offset
     shares:<GROUP>:due   zset     the same, by the time from which they can be acquired again
     shares:<GROUP>:cancelled  zset  offsets that no member acquires
-    shares:<GROUP>:parked  zset  jobs that wait for the limit of their function, see lua/parked_jobs.lua; it expires
+    shares:<GROUP>:parked  zset  jobs in line for a limit, see lua/parked_jobs.lua and lua/line_up.lua; it expires
     shares:<GROUP>:free  channel  "0 <time, µs>" when records can be acquired again before their lock ends
 
 

@@ -15,7 +15,7 @@ from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.engine.keys import GroupKeys
 from redbroker.engine.log.log import Read, gather_results
 from redbroker.engine.shares.delayed import NewRecord, RecordLocation, make_lookup_key, new_id
-from redbroker.engine.shares.parking import list_parked_keys, park_jobs, wake_parked
+from redbroker.engine.shares.parking import advance_key_lines, line_up_jobs, list_parked_keys, park_jobs, wake_parked
 from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.results import second_id
 from redbroker.engine.shares.schedules import Schedule
@@ -549,6 +549,32 @@ class RedisStore(RedisSets):
         take_permits = self._engine.limits.take_permits
         grants, rooms = await take_permits(self._queue, member, sequence, lease_ms, limits, index_lists)
         return grants, rooms[:limit_count], [job_count for job_count, _ in rooms[limit_count:]]
+
+    async def line_up(
+        self, topic: Topic, number: int, member: str, version: str, lined_jobs: Sequence[tuple[int, str, int]]
+    ) -> tuple[bool, list[int]]:
+        """Add jobs to the lines of their keys, and park those whose turn it is not."""
+        shares = self._engine.shares
+        share = shares.of(topic, number, self._queue)
+        return await line_up_jobs(self._engine.storage, share, member, version, lined_jobs, shares.park_ms)
+
+    async def advance_lines(
+        self,
+        topic: Topic,
+        number: int,
+        steps: Sequence[tuple[str, int, int, list[int]]],
+        member: str,
+        lock_ms: int,
+        lock_max: int,
+    ) -> tuple[bool, list[tuple[bool, list[int]]]]:
+        """Take jobs out of their lines, and wake the next ones."""
+        share = self._engine.shares.of(topic, number, self._queue)
+        if self._engine.shares.is_paused(self._queue):
+            lock_max = 0
+        park_ms = self._engine.shares.park_ms
+        return await advance_key_lines(
+            self._engine.storage, share, steps, park_ms, member=member, lock_ms=lock_ms, lock_max=lock_max
+        )
 
     async def parked_keys(self, topic: Topic, number: int, after: str) -> list[str]:
         """Return the next names of keys under which jobs may be parked."""

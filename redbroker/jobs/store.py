@@ -16,7 +16,7 @@ from redbroker.engine.shares.activity import Part
 from redbroker.engine.shares.delayed import APPENDED, ID_CHARACTERS, UNIQUE_KEY_BYTES_MAX, NewRecord
 from redbroker.engine.shares.deliveries import JobDelivery
 from redbroker.engine.shares.job_sets import DISCARD, MemberOutcome, MemberStatus, Selection, SetMember, StoredSet
-from redbroker.engine.shares.key_names import KEY_NAME_PATTERN
+from redbroker.engine.shares.key_names import KEY_NAME_PATTERN, LINE_PATTERN
 from redbroker.engine.shares.results import MayRun, StoredJob
 from redbroker.engine.shares.shares import ACKNOWLEDGEMENTS_PER_CALL_MAX, Acknowledgement, AcquiredRange, ShareLimits
 
@@ -34,6 +34,8 @@ SPAN_MS_MAX = 31 * 86_400_000
 LIMITED_FUNCTIONS_MAX = 200
 PERMITS_PER_CALL_MAX = 1_000
 PARKED_PER_CALL_MAX = 500
+LINES_PER_CALL_MAX = 200
+LEFT_PER_LINE_MAX = 50
 HELD_KEYS_MAX = 2_000
 CHECKED_KEYS_MAX = 1_000
 """How many keys a member can hold or want in one call, and for how many others it can ask whether they have room."""
@@ -61,6 +63,12 @@ Word = Annotated[str, Field(max_length=200, pattern=r"^[^\x00-\x20]*$")]
 LimitNumber = Annotated[int, Field(ge=0, le=LIMIT_MAX)]
 HeldKey = tuple[Annotated[str, Field(pattern=KEY_NAME_PATTERN)], LimitNumber, Count]
 """The name of a key, how many of its jobs may run, and how many the member runs."""
+Line = Annotated[str, Field(pattern=LINE_PATTERN)]
+LinedJob = tuple[Offset, Line | Literal[""], LimitNumber]
+"""The offset of a job, its line, and how many jobs of that line may run. That is 0 if the member has only read it."""
+LeftOffsets = Annotated[list[Offset], Field(max_length=LEFT_PER_LINE_MAX, fail_fast=True)]
+LineStep = tuple[Line, Annotated[int, Field(ge=1, le=LIMIT_MAX)], Count, LeftOffsets]
+"""A line, how many of its jobs may run, how many to wake at most, and the jobs whose run has ended."""
 KeyIndexes = Annotated[list[Count], Field(max_length=2)]
 HeldLimit = tuple[Word, LimitNumber, Annotated[int, Field(ge=0, le=SPAN_MS_MAX)], LimitNumber, Count]
 """The name of a function, the fields of its `Limit`, and how many jobs the member runs under it."""
@@ -332,6 +340,33 @@ class Calls(Protocol):
         """Do what `take_permits` does, for jobs that also need room under their keys. Workers of 0.9.0 lack this call.
 
         `wanted_keys` has indexes of `held_keys` for each job. The third result is the room of each of `held_keys`.
+        """
+
+    async def line_up(
+        self,
+        topic: Topic,
+        number: int,
+        member: Word,
+        version: Digest,
+        lined_jobs: Annotated[list[LinedJob], Field(min_length=1, max_length=2 * PARKED_PER_CALL_MAX, fail_fast=True)],
+    ) -> tuple[bool, list[int]]:
+        """Add jobs to the lines of their keys, and park those whose turn it is not. Workers of 0.10.0 lack this call.
+
+        Returns True and the offsets of the jobs that may start, or False and those of older jobs that must join first.
+        """
+
+    async def advance_lines(
+        self,
+        topic: Topic,
+        number: int,
+        steps: Annotated[list[LineStep], Field(max_length=LINES_PER_CALL_MAX, fail_fast=True)],
+        member: Word,
+        lock_ms: Ms,
+        lock_max: Count,
+    ) -> tuple[bool, list[tuple[bool, list[int]]]]:
+        """Wake the next jobs of lines. Up to `lock_max` can be locked for the member; such a call must not be repeated.
+
+        Returns whether the woken jobs are locked, and for each line whether others still wait, and the woken offsets.
         """
 
     async def parked_keys(self, topic: Topic, number: int, after: Word) -> list[str]:

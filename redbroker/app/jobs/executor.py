@@ -24,10 +24,10 @@ from redbroker.jobs.repeated import call_with_retries
 if TYPE_CHECKING:
     from redbroker.app.calls.chain import Chain
     from redbroker.app.calls.supervisor import Supervisor
+    from redbroker.app.jobs.dispatcher import Dispatcher
     from redbroker.app.jobs.job_processor import JobProcessor
     from redbroker.app.jobs.limits.limiter import Limiter
     from redbroker.app.jobs.options import QueueOptions
-    from redbroker.app.jobs.starting.dispatcher import Dispatcher
     from redbroker.app.jobs.worker import Worker
     from redbroker.jobs.store import QueueStore
 
@@ -114,6 +114,8 @@ class JobExecutor:
             job.task = None  # its context has the job, so the two would keep each other until a garbage collection
             if give_back is not None:
                 dispatcher.give_back(job, give_back)
+            if self._limiter is not None and (give_back is None or give_back.ends_turn):
+                self._limiter.end_turn(job)
             if permit is not None:
                 permit.release()
             dispatcher.note_ended(job)

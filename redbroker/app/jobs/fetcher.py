@@ -11,7 +11,7 @@ import contextlib
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.locked_partition import SEND_INTERVAL_S
@@ -22,17 +22,20 @@ from redbroker.base.progress import DueStep
 from redbroker.base.timeouts import timeout
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.engine.shares.reader import Delivery, ShareRules
+from redbroker.engine.shares.shares import AcquiredRange
 from redbroker.jobs.levels import PriorityOrder
 
 if TYPE_CHECKING:
+    from redbroker.app.jobs.dispatcher import Dispatcher
+    from redbroker.app.jobs.limits.key_lines import LockJobs
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.locks import JobLocks
     from redbroker.app.jobs.membership import ShareMembership
     from redbroker.app.jobs.options import QueueOptions
-    from redbroker.app.jobs.records import BatchDecoder
+    from redbroker.app.jobs.records import BatchDecoder, JobLog
     from redbroker.app.jobs.reporter import Reporter
-    from redbroker.app.jobs.starting.dispatcher import Dispatcher
     from redbroker.client.clock import Clock
+    from redbroker.client.types import ConsumerRecord
     from redbroker.engine.metadata.topic import Topic
     from redbroker.jobs.store import OnDead, QueueStore
 
@@ -90,6 +93,7 @@ class JobFetcher:
         *,
         membership: ShareMembership,
         decoder: BatchDecoder,
+        job_log: JobLog,
         locks: JobLocks,
         dispatcher: Dispatcher,
         reporter: Reporter,
@@ -100,6 +104,7 @@ class JobFetcher:
         self._clock = clock
         self._membership = membership
         self._decoder = decoder
+        self._job_log = job_log
         self._locks = locks
         self._dispatcher = dispatcher
         self._reporter = reporter
@@ -116,6 +121,7 @@ class JobFetcher:
         self._refresh_due_s = self._now_s() + locks.limits.call_interval_s
         self._is_paused = False
         self._has_room = False
+        self._is_idle = False  # the queue has no job that could be locked
         self._read_count = 0  # how often a partition was read without an error
         self._read_errors: dict[tuple[str, int], KafkaError] = {}  # by topic and partition, until a read succeeds
         self._failed_partitions = set[tuple[str, int]]()  # in which a failed read may have locked jobs
@@ -176,7 +182,38 @@ class JobFetcher:
             elif self._is_paused:
                 await self._wakeup.wait(asyncio.Event().wait())  # only `wake` ends this wait
             elif not is_stopping():
-                await self._wakeup.wait(self.reader.wait(self._membership.partitions, READ_WAIT_S))
+                await self._wait_for_jobs()
+        async with self._read_lock:  # the jobs of a running `take_jobs` must arrive before the stop gives all back
+            pass
+
+    async def _wait_for_jobs(self) -> None:
+        self._is_idle = True
+        try:
+            await self._wakeup.wait(self.reader.wait(self._membership.partitions, READ_WAIT_S))
+        finally:
+            self._is_idle = False
+
+    async def take_jobs(self, topic: Topic, partition: int, lock_jobs: LockJobs) -> None:
+        """Let `lock_jobs` fill the free slots in place of a read, if no other jobs need them. Raises KafkaError."""
+        dispatcher = self._dispatcher
+        max_jobs = dispatcher.count_wanted(dispatcher.concurrency - len(dispatcher.jobs.running))
+        if max_jobs <= 0 or not self._is_idle or self._is_paused or self.is_reading:
+            await lock_jobs(0)
+            return
+        async with self._read_lock:
+            with self._locks.reading():
+                began_s = self._clock.now_s()
+                try:
+                    offsets = await lock_jobs(max_jobs)
+                    records = [record async for record in self._job_log.read(topic, partition, offsets)]
+                except BaseException:
+                    self._failed_partitions.add((topic.name, partition))
+                    self.wake()
+                    raise
+                if records:
+                    acquired = AcquiredRange(offsets[0], offsets[-1], attempts=1, expired=False, owner=b"")
+                    locked_records = [(record, acquired) for record in records]
+                    await dispatcher.accept(self._add_jobs(topic, partition, locked_records, began_s))
 
     def _can_search(self) -> bool:
         """Return whether a lent slot is free, and nothing else keeps jobs from starting."""
@@ -263,7 +300,8 @@ class JobFetcher:
                     errors.append(delivery)
                 elif delivery.ranges:
                     locked_count += delivery.records
-                    jobs = self._add_jobs(topic, partition, delivery, read_began_s)
+                    records = self._decoder.iter_locked_records(topic.name, partition, delivery)
+                    jobs = self._add_jobs(topic, partition, records, read_began_s)
                     self._parked_count += await self._dispatcher.accept(jobs)
             if locked_count >= max_jobs:
                 break
@@ -346,13 +384,15 @@ class JobFetcher:
             log.warning("Queue %s: reading failed, and is repeated: %s", self._queue.name, error)
         await asyncio.sleep(ERROR_BACKOFF_S)
 
-    def _add_jobs(self, topic: Topic, partition: int, delivery: Delivery, read_began_s: float) -> list[LockedJob]:
-        """Decode the jobs that a read has locked, and begin to keep their locks. Return those that are new here."""
+    def _add_jobs(
+        self, topic: Topic, partition: int, records: Iterable[tuple[ConsumerRecord, AcquiredRange]], read_began_s: float
+    ) -> list[LockedJob]:
+        """Begin to keep the locks of the jobs that a read has locked. Return those that are new here."""
         share = self.reader.share(topic, partition)
         locked_partition = None
         jobs = []
         now_s = self._now_s()
-        for record, acquired in self._decoder.iter_locked_records(topic.name, partition, delivery):
+        for record, acquired in records:
             if locked_partition is None or locked_partition.leader_epoch != record.leader_epoch:
                 locked_partition = self._locks.find_partition(share, record)
             job = locked_partition.add_job(

@@ -261,7 +261,7 @@ class JobProcessor:
         handler.check_threads()
         is_in_set = attempt is not None and SET_HEADER in header_names
         if is_in_set and (delay_ms := await self.sets.find_final_delay_ms(record)):
-            return GiveBack(delay_ms)
+            return GiveBack(delay_ms, ends_turn=True)
         if is_in_set and not await self._admit_member(job, attempt, callee.retry):
             return None
         if attempt is not None and job.attempt > 1 and await self._is_stored_as_expired(record):
@@ -379,7 +379,7 @@ class JobProcessor:
         is_cancelled = attempt is not None and await attempt.store_returned()
         if is_cancelled:
             return None
-        return GiveBack(self._outages.add_resting(job, callee.name, delay_s))
+        return GiveBack(self._outages.add_resting(job, callee.name, delay_s), ends_turn=True)
 
     def _create_attempt(self, job: LockedJob) -> Attempt:
         """Return the object that stores the state of a job with `result=`, for as long as this process has its lock."""

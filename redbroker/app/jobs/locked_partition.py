@@ -127,6 +127,10 @@ class LockedJob:
         if self.is_locked:
             del self.partition.jobs[self.record.offset]
 
+    def take_back(self) -> None:
+        """Undo `abandon`, unless a read has locked the job again meanwhile."""
+        self.partition.jobs.setdefault(self.record.offset, self)
+
 
 class LockedPartition:
     """The jobs that this process has locked in one partition of a queue. `jobs` has them by offset.

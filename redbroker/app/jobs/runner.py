@@ -22,6 +22,7 @@ from redbroker.app.calls.labels import build_own_label, format_function_names
 from redbroker.app.calls.outage_reporter import OutageReporter
 from redbroker.app.calls.runner import Runner
 from redbroker.app.jobs.dead_jobs import DeadJobs
+from redbroker.app.jobs.dispatcher import Dispatcher
 from redbroker.app.jobs.executor import JobExecutor
 from redbroker.app.jobs.fetcher import JobFetcher
 from redbroker.app.jobs.finished_jobs import FinishedJobs
@@ -29,16 +30,18 @@ from redbroker.app.jobs.job_processor import JobProcessor
 from redbroker.app.jobs.lending.deadlocks import DeadlockWatch
 from redbroker.app.jobs.lending.lent_slots import Demand, LentSlots
 from redbroker.app.jobs.lending.search_pace import SearchPace
+from redbroker.app.jobs.limits.key_limits import KeyLimits
+from redbroker.app.jobs.limits.key_lines import KeyLines
+from redbroker.app.jobs.limits.key_names import KeyNames
 from redbroker.app.jobs.limits.last_permits import keep_last_permits
 from redbroker.app.jobs.limits.limiter import Limiter
-from redbroker.app.jobs.limits.parked_jobs import RemovedLimits
+from redbroker.app.jobs.limits.parked_jobs import ParkedJobs, RemovedLimits
 from redbroker.app.jobs.locks import FirmLocks, JobLocks
 from redbroker.app.jobs.membership import ShareMembership
 from redbroker.app.jobs.outages.job_outages import JobOutages
-from redbroker.app.jobs.records import BatchDecoder
+from redbroker.app.jobs.records import BatchDecoder, JobLog
 from redbroker.app.jobs.reporter import LimitReporter, Reporter
 from redbroker.app.jobs.scheduler import Scheduler
-from redbroker.app.jobs.starting.dispatcher import Dispatcher
 from redbroker.app.jobs.starting.held_jobs import HeldJobs
 from redbroker.app.jobs.stores import get_queue_store
 from redbroker.app.jobs.worker import ONLY
@@ -59,6 +62,7 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.worker import Worker
     from redbroker.app.sending.sender import RunningInstance, Sender
     from redbroker.engine.metadata.topic import Topic
+    from redbroker.jobs.store import QueueStore
 
 
 log = logging.getLogger(get_earlier_logger_name(__name__))
@@ -152,6 +156,8 @@ class QueueRunner(Runner):
             reporter=self.reporter,
             outages=self._job_outages,
         )
+        decoder = BatchDecoder(sender.config.batch_bytes_max)
+        job_log = JobLog(engine.log, decoder)
         self._limiter = None
         self._limit_reporter = None
         if limits := worker.collect_limits(queue.limit):
@@ -162,7 +168,7 @@ class QueueRunner(Runner):
                 clock,
                 membership=self._membership,
                 limits=limits,
-                key_templates={name: target.key for name, target in worker.targets.items() if target.key},
+                keys=self._create_key_limits(worker, store, job_log, processor),
                 concurrency=worker.concurrency,
                 waiting=self._jobs.waiting,
                 find_function=processor.find_function,
@@ -238,14 +244,14 @@ class QueueRunner(Runner):
             may_have_lost=self._membership.presence.may_have_lost,
         )
         self._membership.presence.on_return = self._confirm_work
-        decoder = BatchDecoder(sender.config.batch_bytes_max)
-        self._dead_jobs = DeadJobs(engine.log, store, decoder, processor)
-        self._fetcher = JobFetcher(
+        self._dead_jobs = DeadJobs(job_log, store, processor)
+        self._fetcher: JobFetcher = JobFetcher(
             queue,
             store,
             clock,
             membership=self._membership,
             decoder=decoder,
+            job_log=job_log,
             locks=self._locks,
             dispatcher=self._dispatcher,
             reporter=self.reporter,
@@ -259,6 +265,28 @@ class QueueRunner(Runner):
         self._finished_jobs = FinishedJobs(store, clock, self._membership, queue.keep_ms)
         self.first_job: asyncio.Event | None = None
         """In a test, the runner begins only when this event is set: most tests use few of the queues."""
+
+    def _create_key_limits(
+        self, worker: Worker, store: QueueStore, job_log: JobLog, processor: JobProcessor
+    ) -> KeyLimits | None:
+        """Return the part of the limiter for `max_running_per_key`, or None if nothing has that option."""
+        limits = worker.collect_limits(self.queue.limit)
+        if not any(limit.per_key_max for limit in limits.values()):
+            return None
+        templates = {name: target.key for name, target in worker.targets.items() if target.key}
+        names = KeyNames(worker.targets, limits, templates, processor.find_function)
+        parked = ParkedJobs(self.queue, store, self._membership, functions=())
+        lines = KeyLines(
+            store,
+            parked,
+            job_log,
+            self._clock,
+            member_id=self._membership.member_id,
+            lock_ms=self.queue.lock_ms,
+            take_jobs=lambda *arguments: self._fetcher.take_jobs(*arguments),
+            names=names,
+        )
+        return KeyLimits(names, lines, parked, self._clock)
 
     @property
     def failure_message(self) -> str:

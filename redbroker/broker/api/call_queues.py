@@ -72,6 +72,8 @@ LIMITED_CALLS = (
     "take_key_permits",
     "park",
     "parked_keys",
+    "line_up",
+    "advance_lines",
     "wake",
     "read_set",
     "cancel_set",

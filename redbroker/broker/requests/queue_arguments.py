@@ -28,6 +28,8 @@ VALUES_MAX_BY_CALL = {
     "send_due": 600,
     "take_permits": 2_300,
     "take_key_permits": 17_400,
+    "line_up": 4_050,
+    "advance_lines": 11_050,
     "park": 550,
     "wake": 250,
     "add_members": 750,

@@ -58,7 +58,18 @@ LOADING_CALLS = (
 LOADING_AT_ONCE = 8
 BATCHES_AT_ONCE = 8
 FREE_CALLS = frozenset(
-    {"create", "acknowledge", "copied", "take_permits", "take_key_permits", "park", "parked_keys", "wake"}
+    {
+        "create",
+        "acknowledge",
+        "copied",
+        "take_permits",
+        "take_key_permits",
+        "park",
+        "parked_keys",
+        "line_up",
+        "advance_lines",
+        "wake",
+    }
 )
 """The calls that count for no quota of bytes."""
 CANCELLED_JOB_ARGUMENTS = {"cancel": "id", "cancel_unique": "unique", "cancel_set": "id"}

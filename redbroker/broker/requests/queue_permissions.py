@@ -29,7 +29,7 @@ CALL_PERMISSIONS: dict[str, Sequence[Permission]] = {
     ),
     **dict.fromkeys(("acknowledge", "copied", "report", "release_awaited"), MEMBER_PERMISSIONS),
     **dict.fromkeys(("take_permits", "has_limits", "park", "wake"), MEMBER_PERMISSIONS),
-    **dict.fromkeys(("take_key_permits", "parked_keys"), MEMBER_PERMISSIONS),
+    **dict.fromkeys(("take_key_permits", "parked_keys", "line_up", "advance_lines"), MEMBER_PERMISSIONS),
     # `add_members` and `read_unsent` also need those of a sender on the queue of each member: see queue_sets.py.
     **dict.fromkeys(("open_set", "add_members", "close_set", "read_unsent", "mark_sent"), SENDER_PERMISSIONS),
     **dict.fromkeys(("read_set", "read_members"), READER_PERMISSIONS),

@@ -27,7 +27,7 @@
 -- RETURNS  is_new_group
 -- ERRORS   UNKNOWN_MEMBER_ID FENCED_INSTANCE_ID ILLEGAL_GENERATION STALE_MEMBER_EPOCH REBALANCE_IN_PROGRESS
 -- ERRORS   GROUP_ID_NOT_FOUND UNSUPPORTED_VERSION CONCURRENT_TRANSACTIONS INVALID_TXN_STATE FENCED_MEMBER_EPOCH
--- USES     reject clock session transactions commit_time
+-- USES     reject clock session transactions
 
 local group_type, phase, generation = unpack(redis.call('HMGET', head, 'type', 'phase', 'epoch'))
 if group_type == 'share' then

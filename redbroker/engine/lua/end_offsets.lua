@@ -13,7 +13,7 @@
 -- ARGV     producer number:int transactional_id commits:int token
 -- RETURNS  ended
 -- ERRORS   CONCURRENT_TRANSACTIONS INVALID_TXN_STATE
--- USES     allow_when_full reject transactions commit_time
+-- USES     allow_when_full reject transactions
 
 local LATE_S = 300 -- how long the offsets of a transaction might still arrive
 

@@ -3,7 +3,7 @@
 --
 -- `existed` is 1 if the group had read the partition before.
 --
--- KEYS     state shares held due free cancelled
+-- KEYS     state shares held due free cancelled parked
 -- ARGV     topic_id group offset:int
 -- RETURNS  existed
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
@@ -12,7 +12,7 @@
 local id = redis.call('HGET', state, 'id')
 if id ~= topic_id then return wrong_topic(id) end
 local existed = redis.call('HEXISTS', shares, group)
-redis.call('UNLINK', held, due)
+redis.call('UNLINK', held, due, parked)
 local _, _, share_flags = share_of(shares, group)
 if offset < 0 then
   redis.call('HDEL', shares, group)

@@ -3,12 +3,11 @@
 -- A parked job is a returned record with a late due time (lib/share_ranges.lua). So for all other scripts and versions
 -- it is an ordinary record in flight, and at that time any member acquires it.
 --
--- The sorted set `parked` lets a process wake it earlier. Its entries are "<function> <first> <last> <due>", all with
--- the score 0, so those of a function are in the order of their offsets. No other script updates them. An entry only
--- counts for the records that are still returned with exactly this due time.
+-- The sorted set `parked` lets a process wake it earlier (lib/key_lines.lua). An entry only counts for the records
+-- that are still returned with exactly its due time.
 --
--- The name of a key (shares/key_names.py) can stand in place of a function. Its woken jobs keep an entry until a member
--- has acquired them, so that they use up only the room of their own key. `count` also takes the prefix of such names.
+-- The name of a key (shares/key_names.py) can stand in place of a function, and `count` also takes the prefix of such
+-- names. `wake` keeps no order for them, unlike advance_lines.lua: it is for removed limits, and for apps of 0.10.0.
 --
 -- `action` is applied to each of the repeated arguments. It is one of
 --
@@ -25,7 +24,7 @@
 -- REST     name number last
 -- RETURNS  result...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
--- USES     wrong_topic clock share_ranges allow_when_full
+-- USES     wrong_topic clock share_ranges key_lines allow_when_full
 
 local WOKEN = 0 -- the due time of a job that was woken: before all others
 
@@ -35,19 +34,8 @@ local log_start = tonumber(first_offset or local_start)
 local now = clock()
 local work_left = 10 * RANGES_MAX -- no client may block the server
 
--- Returns the beginning of the entries of a function whose first offset is `first`.
-local function build_entry_prefix(name, first)
-  return name .. string.format(' %016.0f', first)
-end
-
 local function store_entry(name, first, last, due_ms)
-  redis.call('ZADD', parked, 0, build_entry_prefix(name, first) .. string.format(' %.0f %.0f', last, due_ms))
-end
-
--- Returns the first offset, the last offset and the due time of an entry.
-local function read_entry(entry)
-  local first, last, due_ms = string.match(entry, ' (%d+) (%d+) (%d+)$')
-  return tonumber(first), tonumber(last), tonumber(due_ms)
+  redis.call('ZADD', parked, 0, build_entry(name, first, last, due_ms))
 end
 
 -- Returns a string that is sorted right after the entries of a name, or of all keys with a prefix.

@@ -42,6 +42,8 @@ local UNLIMITED = 1000000000
 local STARTS_MAX = 100 -- a log of starts has about so many entries at most
 
 local now = clock()
+local stored_lines, called_ms, old_declared, needed_ms =
+  unpack(redis.call('HMGET', limits, 'holders', 'declared_ms', 'declared', 'needed_ms'))
 
 -- Returns the holders whose lease has not ended, and how many jobs they run by the name of the limit.
 -- The caller is in neither; it is the third result.
@@ -49,7 +51,6 @@ local function read_holders()
   local lines = {}
   local running = {}
   local own_holder = nil
-  local stored_lines, called_ms = unpack(redis.call('HMGET', limits, 'holders', 'declared_ms'))
   local was_silent = called_ms and is_silence(tonumber(called_ms), now, lease_ms)
   for line in string.gmatch(stored_lines or '', '[^\n]+') do
     local holder, last_call, end_ms, grants, counts = string.match(line, '^(%S+) (%d+) (%d+) (%S+)(.*)$')
@@ -82,7 +83,7 @@ local function list_logs()
   return fields_by_name
 end
 
-local log_fields = list_logs()
+local log_fields = nil -- only a rate needs them
 
 -- Adds the starts within the span of a limit from one stored log. Only those of its own log are stored again.
 local function read_starts(limit, field)
@@ -107,6 +108,7 @@ local function read_limit(name, starts_max, span_ms, running_max)
   limit.started = 0
   limit.other_starts = {}
   if starts_max == 0 then return limit end
+  log_fields = log_fields or list_logs()
   for _, field in ipairs(log_fields[name] or {}) do
     read_starts(limit, field)
   end
@@ -237,7 +239,6 @@ if is_repeated or member == '' then return reply end
 
 -- 2. Store the changes.
 local declared = table.concat(declarations, ' ')
-local old_declared, needed_ms = unpack(redis.call('HMGET', limits, 'declared', 'needed_ms'))
 local ended_logs = {}
 if declared ~= old_declared then
   ended_logs = list_ended_logs()

@@ -8,6 +8,7 @@ from __future__ import annotations
 from hashlib import blake2b
 
 KEY_NAME_PATTERN = r"^/[0-9a-f]{12}/[0-9a-f]{20}$"
+LINE_PATTERN = r"^/[0-9a-f]{12}/[0-9a-f]{20,32}$"
 KEY_NAME_LENGTH = 34
 """The name under which jobs are parked can have a suffix after so many characters."""
 

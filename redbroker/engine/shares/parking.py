@@ -1,6 +1,6 @@
 """Jobs that wait in Redis for the limit of their function or key. `lua/parked_jobs.lua` describes the data.
 
-All calls can be repeated, and raise KafkaError.
+All calls raise KafkaError. They can be repeated, unless they lock jobs.
 """
 
 from __future__ import annotations
@@ -53,6 +53,46 @@ async def list_parked_keys(storage: Storage, share: SharePartition, after: str) 
     return [name.decode() for name in names]
 
 
+async def line_up_jobs(
+    storage: Storage,
+    share: SharePartition,
+    member: str,
+    version: str,
+    jobs: Iterable[tuple[int, str, int]],
+    park_ms: int = PARK_MS,
+) -> tuple[bool, list[int]]:
+    """Add jobs to the lines of their keys. `lua/line_up.lua` describes the arguments and the results."""
+    args: list[bytes | str | int] = [share.partition.topic.hex, f"={member}", version, park_ms]
+    for job in sorted(jobs):
+        args += job
+    is_complete, *offsets = await storage.run(script("line_up"), _list_keys(share), args)
+    return bool(is_complete), offsets
+
+
+async def advance_key_lines(
+    storage: Storage,
+    share: SharePartition,
+    lines: Iterable[tuple[str, int, int, list[int]]],
+    park_ms: int = PARK_MS,
+    *,
+    member: str,
+    lock_ms: int,
+    lock_max: int,
+) -> tuple[bool, list[tuple[bool, list[int]]]]:
+    """Let the next jobs of keys start. `lua/advance_lines.lua` describes the arguments and the results."""
+    args: list[bytes | str | int] = [share.partition.topic.hex, park_ms, f"={member}", lock_ms, lock_max]
+    for line, size, count, left_offsets in lines:
+        args += line, size, count, " ".join(map(str, left_offsets))
+    keys = *_list_keys(share), share.keys.free
+    are_locked, *results = await storage.run(script("advance_lines"), keys, args, once=lock_max > 0)
+    return bool(are_locked), [(bool(has_more), offsets) for has_more, *offsets in results]
+
+
+def _list_keys(share: SharePartition) -> tuple[bytes, ...]:
+    partition_keys = share.partition.keys
+    return partition_keys.state, partition_keys.shares, share.keys.held, share.keys.due, share.keys.parked
+
+
 async def _run_action(
     storage: Storage,
     share: SharePartition,
@@ -62,9 +102,7 @@ async def _run_action(
     park_ms: int = PARK_MS,
 ) -> list[Any]:
     """Run parked_jobs.lua, and return its result for each item."""
-    partition = share.partition
-    keys = partition.keys.state, partition.keys.shares, share.keys.held, share.keys.due, share.keys.parked
-    args: list[bytes | str | int] = [partition.topic.hex, action, f"={member}", park_ms]
+    args: list[bytes | str | int] = [share.partition.topic.hex, action, f"={member}", park_ms]
     for item in items:
         args += item
-    return list(await storage.run(script("parked_jobs"), (*keys, share.keys.free), args))
+    return list(await storage.run(script("parked_jobs"), (*_list_keys(share), share.keys.free), args))

@@ -482,7 +482,8 @@ class SharePartition:
         """
         keys = self.partition.keys.state, self.partition.keys.shares, self.keys.held, self.keys.due, self.keys.free
         args = self.partition.topic.hex, self.group, offset
-        return bool(await self._shares.write(self.partition.topic, "move_share", (*keys, self.keys.cancelled), args))
+        all_keys = *keys, self.keys.cancelled, self.keys.parked
+        return bool(await self._shares.write(self.partition.topic, "move_share", all_keys, args))
 
 
 class Shares:

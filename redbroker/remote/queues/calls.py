@@ -21,7 +21,17 @@ if TYPE_CHECKING:
     from redbroker.remote.target import Address
     from redbroker.remote.topics import RemoteTopics
 
-LOCK_CALLS = ("acknowledge", "copied", "take_permits", "take_key_permits", "park", "parked_keys", "wake")
+LOCK_CALLS = (
+    "acknowledge",
+    "copied",
+    "take_permits",
+    "take_key_permits",
+    "park",
+    "parked_keys",
+    "line_up",
+    "advance_lines",
+    "wake",
+)
 CONNECTION_NAMES = dict.fromkeys(LOCK_CALLS, "job locks") | dict.fromkeys(CONSUMING_CALLS, "job polls")
 """The connection for each call that does not use "job calls". They are separate, because a quota pauses a whole one."""
 DISPENSABLE_ARGUMENTS = frozenset({"delivery", "digest"})

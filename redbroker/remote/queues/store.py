@@ -117,6 +117,8 @@ class RemoteStore:
     copied = forward_to_worker(Calls.copied)
     take_permits = forward_to_worker(Calls.take_permits)
     take_key_permits = forward_to_worker(Calls.take_key_permits)
+    line_up = forward_to_worker(Calls.line_up)
+    advance_lines = forward_to_worker(Calls.advance_lines)
     parked_keys = forward_to_worker(Calls.parked_keys)
     has_limits = forward_to_worker(Calls.has_limits)
     park = forward_to_worker(Calls.park)

@@ -25,7 +25,10 @@ pytestmark = pytest.mark.slow
 
 MAY_BE_EVICTED = {
     r"\{(g:.*|meta)\}:activity_.*": ("store_activity.lua", "reports for operators; no job reads them"),
-    r"\{.*\}:shares:.*:parked": ("parked_jobs.lua", "the jobs are then due after some minutes, and are parked again"),
+    r"\{.*\}:shares:.*:parked": (
+        "parked_jobs.lua key_lines.lua",
+        "the jobs are then due after some minutes, and are parked again",
+    ),
     r"\{meta\}:own_rules": ("announce_rules.lua", "only shown by doctor; each process writes it again"),
     r"\{meta\}:demand(s|_totals)": ("exchange_demands.lua", "each worker writes them again at its next exchange"),
     r"\{meta\}:maintainer.*": ("elect.lua", "another process may be elected, and two that maintain do no harm"),
@@ -54,7 +57,7 @@ def test_no_other_file_sets_an_expiry() -> None:
     sets = re.compile(r"""['"](P?EXPIRE(AT)?|P?SETEX|GETEX|[PE]X(AT)?)['"]""")
     paths = [each for kind in ("py", "lua") for each in Path(redbroker.__file__).parent.rglob(f"*.{kind}")]
     found = {each.name for each in paths if sets.search(each.read_text())}
-    assert found == {"expire.lua", *(file for file, _ in MAY_BE_EVICTED.values())}
+    assert found == {"expire.lua", *(file for files, _ in MAY_BE_EVICTED.values() for file in files.split())}
 
 
 async def test_only_the_listed_keys_have_an_expiry(engine: Engine, server: Server) -> None:

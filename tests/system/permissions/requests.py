@@ -58,6 +58,8 @@ CALLS = [
     Call("acknowledge", WORK, {"member": MEMBER, "endings": [["accept", *RUNNING, 0]]}),
     Call("take_permits", WORK, {"member": "ben"}),
     Call("take_key_permits", WORK, {"member": "ben"}),
+    Call("line_up", WORK, changes=None),
+    Call("advance_lines", WORK, changes=None),
     Call("parked_keys", WORK, changes=False),
     Call("park", WORK, {"member": MEMBER, "offsets": [RUNNING_OFFSET]}),
     Call("wake", WORK),

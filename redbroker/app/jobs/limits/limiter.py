@@ -37,7 +37,6 @@ from redbroker.jobs.repeated import call_with_retries
 from redbroker.jobs.store import PERMITS_PER_CALL_MAX
 
 if TYPE_CHECKING:
-    from redbroker.app.jobs.limits.job_keys import KeyTemplate
     from redbroker.app.jobs.limits.last_permits import RenewPermits
     from redbroker.app.jobs.locked_partition import LockedJob
     from redbroker.app.jobs.membership import ShareMembership
@@ -73,7 +72,7 @@ class Limiter:
     """The limits of one queue in this process.
 
     limits          by function. The first is that of `WHOLE_QUEUE`, which may be `NO_LIMIT`
-    key_templates   by function, for those that declare their key
+    keys            None without `max_running_per_key`
     waiting         the jobs that this process has locked, and that wait for a slot
     find_function   returns the name of a job's function, or None if this process does not have it
     on_room         is called when a reply says that the limit of the queue has room
@@ -88,7 +87,7 @@ class Limiter:
         *,
         membership: ShareMembership,
         limits: Mapping[str, Limit],
-        key_templates: Mapping[str, KeyTemplate],
+        keys: KeyLimits | None,
         concurrency: int,
         waiting: Collection[LockedJob],
         find_function: Callable[[ConsumerRecord], str | None],
@@ -110,10 +109,7 @@ class Limiter:
         self._functions = [name for name in limits if name != WHOLE_QUEUE]
         self._limits_queue = any(limits[WHOLE_QUEUE])
         self._parked = ParkedJobs(queue, store, membership, self._functions)
-        self._keys = None
-        if any(limit.per_key_max for limit in limits.values()):
-            parked = ParkedJobs(queue, store, membership, functions=())
-            self._keys = KeyLimits(parked, clock, limits=limits, templates=key_templates, find_function=find_function)
+        self._keys = keys
         self._rooms = dict.fromkeys(limits, Room())
         self._held_counts = Counter[str]()  # the permits of this process, by limit
         self._dropped_counts = Counter[str | None]()  # by limit, since its parked jobs were last woken
@@ -146,15 +142,35 @@ class Limiter:
         unstarted_count = len(self._waiting) + len(self._requests)
         return max(0, min(max_jobs, self._rooms[WHOLE_QUEUE].jobs - unstarted_count))
 
+    async def line_up_by_key(self, jobs: Sequence[LockedJob]) -> list[LockedJob]:
+        """Let Redis park those new jobs of a partition that are behind others of their key.
+
+        If that fails, return the jobs whose turn is unknown.
+        """
+        if self._keys is None:
+            return []
+        had_parked = self._keys.has_parked
+        try:
+            await self._keys.line_up(jobs)
+        except KafkaError as error:
+            self._report_failed_call(error)
+            return [job for job in jobs if self.has_line(job)]
+        if self._keys.has_parked and not had_parked:
+            self._wakeup.wake()  # the sweeps get more frequent
+        return []
+
+    def has_line(self, job: LockedJob) -> bool:
+        """Return whether later jobs of its key wait for a job."""
+        return self._keys is not None and bool(self._keys.names.find_line(job.record))
+
     async def find_lines(self, jobs: Sequence[LockedJob]) -> dict[LockedJob, str]:
-        """Return those of the new jobs of one partition that would overtake a parked one, each with that one's line."""
-        lines = {} if self._keys is None else await self._keys.find_lines(jobs)
+        """Return those new jobs of a partition that would overtake a parked one of their function, with its line."""
+        lines: dict[LockedJob, str] = {}
         if not self._parked.functions:
             return lines
         jobs_by_name = defaultdict[str | None, list["LockedJob"]](list)
         for job in jobs:
-            if job not in lines:
-                jobs_by_name[self._find_limit_name(job)].append(job)
+            jobs_by_name[self._find_limit_name(job)].append(job)
         for name in self._functions:
             if name in jobs_by_name:
                 with contextlib.suppress(KafkaError):  # only the order suffers: each job still needs a permit
@@ -208,8 +224,15 @@ class Limiter:
         if name in self._parked.functions:
             self._dropped_counts[name] += 1
         if self._keys is not None:
-            self._keys.check_soon(self._keys.list_names(job))
+            self._keys.check_soon(self._keys.names.list_names(job))
             self._wakeup.wake()
+
+    def end_turn(self, job: LockedJob) -> None:
+        """Note that the later jobs of its key need not wait for a job any more."""
+        if self._keys is not None:
+            self._keys.end_turn(job)
+            if self._keys.needs_call:
+                self._wakeup.wake()
 
     def has_room_for(self, job: LockedJob) -> bool:
         """Return whether the limits would let a job start, as far as this process knows."""
@@ -233,7 +256,7 @@ class Limiter:
 
     async def _ask(self, job: LockedJob, name: str, requests: list[Request]) -> Permit | None:
         """Add a request for a permit to `requests`, and wait for the answer."""
-        key_names = () if self._keys is None else self._keys.list_names(job)
+        key_names = () if self._keys is None else self._keys.names.list_names(job)
         request = Request(job, name, asyncio.get_running_loop().create_future(), key_names)
         requests.append(request)
         self._wakeup.wake()
@@ -257,7 +280,7 @@ class Limiter:
         """Note that a job has ended. The next call reports it."""
         self._held_counts.subtract({name, WHOLE_QUEUE})
         if self._keys is not None:
-            self._keys.give_back(key_names)
+            self._keys.release(key_names)
         if name != WHOLE_QUEUE and not self._rooms[name].jobs:
             self._parked.functions.add(name)  # another process may have parked jobs meanwhile
         self._wakeup.wake()
@@ -293,11 +316,7 @@ class Limiter:
                     await self._wake_keys(keys, checked_names)
                 await self._wake_parked()
             except KafkaError as error:
-                if error.code in PERMISSION_DENIED_CODES:
-                    raise
-                if not error.retriable:
-                    message = "Queue %s: its limits cannot be checked, so the jobs wait. That is repeated: %s"
-                    self._log.add("failed call", logging.WARNING, message, self._queue.name, error)
+                self._report_failed_call(error)
                 await asyncio.sleep(ERROR_BACKOFF_S)
                 self._wakeup.wake()
             finally:
@@ -307,6 +326,14 @@ class Limiter:
                 self._requests = [request for request in self._requests if not request.permit.done()]
             if self._requests and len(renewals) < requests_max:
                 self._wakeup.wake()
+
+    def _report_failed_call(self, error: KafkaError) -> None:
+        """Log an error that will not pass by itself. Raise it instead if a permission is missing."""
+        if error.code in PERMISSION_DENIED_CODES:
+            raise error
+        if not error.retriable:
+            message = "Queue %s: its limits cannot be checked, so the jobs wait. That is repeated: %s"
+            self._log.add("failed call", logging.WARNING, message, self._queue.name, error)
 
     async def _request_permits(self, requests: Sequence[Request], checked_names: Sequence[str]) -> list[Request]:
         """Make one call, give their permits to the requests that get one, and return the others."""
@@ -381,8 +408,7 @@ class Limiter:
 
     async def _wake_keys(self, keys: KeyLimits, checked_names: Sequence[str]) -> None:
         """Wake parked jobs of the keys that the last call has checked, and see to it that the next ones are checked."""
-        asking_jobs = (request.job for request in self._requests if request.job.is_locked)
-        await keys.wake(checked_names, chain(self._waiting, asking_jobs), jobs_max=self._concurrency)
+        await keys.wake(checked_names, jobs_max=self._concurrency)
         await keys.sweep_if_due()
         self.is_at_limit = self.is_at_limit or keys.has_parked
         if keys.needs_call:
@@ -404,9 +430,6 @@ class Limiter:
             if room > unstarted_counts[name]:
                 counts[name] = room - unstarted_counts[name]
                 counts[name] += min(WOKEN_AT_ONCE, 2 * self._dropped_counts.pop(name, 0))  # they have used no room
-                if self._keys is not None:
-                    # Jobs that go on to wait for their key use no room. More may follow, with other keys behind them.
-                    counts[name] += min(WOKEN_AT_ONCE, 2 * self._keys.parked_counts.pop(name, 0))
         await self._parked.wake(counts)
 
     # --- waiting -------------------------------------------------------------------------------------------------

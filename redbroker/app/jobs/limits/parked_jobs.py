@@ -7,9 +7,9 @@ from __future__ import annotations
 
 import logging
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeVar
 
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
@@ -30,6 +30,8 @@ if TYPE_CHECKING:
     from redbroker.jobs.store import QueueStore
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.runner"))
+
+T = TypeVar("T")
 
 CALLS_PER_LOCK = 6
 TIMEOUT_S_MIN = 2.0
@@ -61,6 +63,10 @@ class ParkedJobs:
         self.functions = set(functions)
         """The functions that may have parked jobs, as far as this process knows."""
 
+    async def call(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Make a call of the store, and repeat it for a short time if it fails."""
+        return await call_with_retries(call, self._timeout_s, setting="")
+
     async def park(self, function: str, jobs: Iterable[LockedJob]) -> None:
         """Park jobs of one function, and note that it has some."""
         await self.park_under(function, jobs)
@@ -83,11 +89,11 @@ class ParkedJobs:
         offsets = [job.record.offset for job in jobs]
         park = partial(self._store.park, topic, partition, self._membership.member_id, name, offsets)
         try:
-            await call_with_retries(park, self._timeout_s, setting="")
+            await self.call(park)
         except KafkaError as error:
             log.warning("Queue %s: jobs that wait for a limit are returned instead: %s", self._queue.name, error)
             for job in jobs:
-                job.partition.jobs.setdefault(job.record.offset, job)
+                job.take_back()
 
     async def select_younger(self, function: str, jobs: Sequence[LockedJob]) -> list[LockedJob]:
         """Return those jobs of one partition before which an older job of their function is parked."""
@@ -99,15 +105,17 @@ class ParkedJobs:
             return []
         return [job for job in jobs if job.record.offset > first_offset]
 
-    async def load_first_offsets(self, topic: Topic, partition: int, names: Sequence[str]) -> dict[str, int]:
-        """Return the offset of the oldest parked job, for each of these keys that has one in the partition."""
-        first_offsets = {}
-        for chunk in split_into_chunks(names, LIMITED_FUNCTIONS_MAX):
+    async def park_behind_older(self, lines: Mapping[LockedJob, str]) -> None:
+        """Park those jobs of one partition in whose line an older job is parked."""
+        jobs_by_line = defaultdict[str, list["LockedJob"]](list)
+        for job, line in lines.items():
+            jobs_by_line[line].append(job)
+        topic, partition = next(iter(lines)).partition.share.topic_partition
+        for chunk in split_into_chunks(list(jobs_by_line), LIMITED_FUNCTIONS_MAX):
             results = await self._store.wake(topic, partition, dict.fromkeys(chunk, 0))
-            for name, (_, first_offset) in zip(chunk, results, strict=True):
+            for line, (_, first_offset) in zip(chunk, results, strict=True):
                 if first_offset != NONE_PARKED:
-                    first_offsets[name] = first_offset
-        return first_offsets
+                    await self.park_under(line, [job for job in jobs_by_line[line] if job.record.offset > first_offset])
 
     async def scan_keys(self) -> list[str]:
         """Return names of keys under which jobs may be parked. If there are many, the next call continues."""
@@ -115,20 +123,22 @@ class ParkedJobs:
         for topic, partition in list(self._membership.partitions):
             after = self.scan_cursors.pop((topic.name, partition), "")
             list_keys = partial(self._store.parked_keys, topic, partition, after)
-            names = await call_with_retries(list_keys, self._timeout_s, setting="")
+            names = await self.call(list_keys)
             if len(names) == LISTED_KEYS_MAX:
                 self.scan_cursors[topic.name, partition] = names[-1]
             all_names += names
         return all_names
 
-    async def wake_keys(self, counts: Mapping[str, int]) -> None:
-        """Wake jobs of each key, for any process, until so many of them can be locked."""
+    async def wake_keys(self, counts: Mapping[str, int]) -> bool:
+        """Wake jobs of each key until so many can be locked, in their turn or not. Return whether any waits."""
+        waiting_names = set[str]()
         for chunk in split_into_chunks(list(counts.items()), LIMITED_FUNCTIONS_MAX):
-            await self._wake_in(self._order_partitions(), dict(chunk))
+            waiting_names |= await self._wake_in(self.order_partitions(), dict(chunk))
+        return bool(waiting_names)
 
     async def wake(self, counts: Mapping[str, int]) -> None:
         """Wake up to so many jobs of each function, for any process, and note which functions have more."""
-        partitions = self._order_partitions()
+        partitions = self.order_partitions()
         if not partitions or not counts:
             return
         park_count = self._park_count
@@ -143,14 +153,14 @@ class ParkedJobs:
         still_parked = set[str]()
         for topic, partition in partitions:
             wake = partial(self._store.wake, topic, partition, dict(left_counts))
-            results = await call_with_retries(wake, self._timeout_s, setting="")
+            results = await self.call(wake)
             for name, (used_count, first_offset) in zip(counts, results, strict=True):
                 left_counts[name] -= used_count
                 if first_offset != NONE_PARKED:
                     still_parked.add(name)
         return still_parked
 
-    def _order_partitions(self) -> list[tuple[Topic, int]]:
+    def order_partitions(self) -> list[tuple[Topic, int]]:
         """Return the partitions in the order in which they get room: by priority as for reads, and then in turns."""
         self._wake_count += 1
         ordered = []

@@ -23,7 +23,7 @@ from typing import NamedTuple
 from redbroker.app.calls.outage_watch import FAILURES_IN_A_ROW_MAX, compute_delay_s
 
 KEY_FAILURES_MAX = 3
-"""After so many, the other jobs of a key wait, too. Jobs have no order, so one bad job need not hold them up."""
+"""After so many, the other jobs of a key wait, too. One bad job need not hold them up."""
 OFFERS_PER_S = 2_000
 """So many jobs of a line come back in a second. This bounds what a long line costs."""
 WAITS_MAX = 10_000

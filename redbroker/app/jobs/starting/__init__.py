@@ -1,1 +1,1 @@
-"""Decides whether a locked job starts, is held, or is given back to its queue, and carries that out."""
+"""The jobs that a process holds, and the rule for their start."""

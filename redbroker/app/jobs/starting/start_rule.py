@@ -32,10 +32,12 @@ class GiveBack(NamedTuple):
     """The job goes back to its queue, and loses no attempt.
 
     Any process can lock it again after `delay_ms`. With a `line`, it is parked there instead, until it is woken.
+    The later jobs of its key wait for it, unless it `ends_turn`.
     """
 
     delay_ms: int = 0
     line: str | None = None
+    ends_turn: bool = False
 
 
 class Facts(NamedTuple):

@@ -48,3 +48,9 @@ local function close_transaction(state, open, aborted, producer, commits, marker
   end
   return stable
 end
+
+-- Returns the commit time of a stored or a pending offset.
+local function parse_commit_time(entry)
+  local _, _, _, time = unpack(cjson.decode(entry))
+  return time
+end

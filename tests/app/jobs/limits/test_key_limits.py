@@ -248,7 +248,10 @@ async def test_nothing_remains_of_idle_keys(valkey: Server) -> None:
         await until(lambda: len(journal.ended) == 300)
         [limits_key] = [key for key in valkey.command("KEYS", "*:limits") if valkey.command("HEXISTS", key, "holders")]
         await until(lambda: b"/" not in b"".join(valkey.command("HGETALL", limits_key)))
-        await until(lambda: not valkey.command("KEYS", "*parked*"))
+        [parked_key] = valkey.command("KEYS", "*parked*")
+        await until(lambda: b"/" not in b"".join(valkey.command("ZRANGE", parked_key, 0, -1)))
+        assert valkey.command("ZCARD", parked_key) == 1, "how far jobs have joined their lines"
+        assert valkey.command("TTL", parked_key) > 0
 
 
 async def test_the_limit_holds_for_one_process_with_a_worker_and_one_without(valkey: Server) -> None:

@@ -1,4 +1,4 @@
-"""Carries out `start_rule.py` for the jobs of one queue: it alone starts jobs, and gives them back.
+"""Carries out `starting/start_rule.py` for the jobs of one queue: it alone starts jobs, and gives them back.
 
 The rule is asked when a job arrives, when a slot is free, when a permit is refused, each second, and at a stop.
 docs/internals/jobs.md draws the life of a job.
@@ -87,16 +87,16 @@ class Dispatcher:
 
     async def accept(self, jobs: list[LockedJob]) -> int:
         """Take the jobs that a read has locked in one partition. Return how many were set aside without a slot."""
-        earlier_resting_count = self._outages.resting.added_count
-        parked_count = 0
+        locked_count = len(jobs)
         try:
             if self._limiter is not None:
-                parked_count = await self._line_up(self._limiter, jobs)
+                await self._line_up(self._limiter, jobs)
                 jobs = [job for job in jobs if job.is_locked]
         finally:  # at a stop, the waiting jobs are given back
             self._hold(jobs)
+        earlier_resting_count = self._outages.resting.added_count
         self.start_waiting_jobs()
-        return parked_count + self._outages.resting.added_count - earlier_resting_count
+        return locked_count - len(jobs) + self._outages.resting.added_count - earlier_resting_count
 
     def start_waiting_jobs(self) -> None:
         """Offer the free and the lent slots to the waiting jobs. Jobs whose lock was lost meanwhile are dropped."""
@@ -155,14 +155,16 @@ class Dispatcher:
 
     # --- collecting facts ----------------------------------------------------------------------------------------
 
-    async def _line_up(self, limiter: Limiter, jobs: Sequence[LockedJob]) -> int:
-        """Park the jobs that would overtake older ones under a limit, and return their number."""
+    async def _line_up(self, limiter: Limiter, jobs: Sequence[LockedJob]) -> None:
+        """Park the jobs that would overtake older ones under a limit."""
+        for job in await limiter.line_up_by_key(jobs):
+            self.give_back(job, AFTER_FAILED_CALL)
+        jobs = [job for job in jobs if job.is_locked]
         if self._outages.paces:  # jobs that wait for an outage must not stand in line before newer ones
             for job in jobs:
                 self._carry_out(job, Facts(rest_ms=self._ask_outages(job)))
         lines = await limiter.find_lines([job for job in jobs if job.is_locked and not self._is_suspect(job)])
         await self._give_back_or_park(limiter, {job: Facts(full_line=line) for job, line in lines.items()})
-        return len(lines)
 
     def _hold(self, jobs: Sequence[LockedJob]) -> None:
         """Add jobs to the waiting ones. A suspect goes first, because no others are locked until it has ended."""
@@ -179,12 +181,20 @@ class Dispatcher:
             job = self.jobs.waiting.popleft()
             if not job.is_locked:
                 continue
-            may_borrow = self.lent_slots.may_borrow(job)
+            may_borrow = self.lent_slots.may_borrow(job) or self._may_hold_up_awaited(job)
             rest_ms = self._ask_outages(job) if may_borrow else None
             if self._carry_out(job, Facts(Slot.LENT, may_borrow=may_borrow, rest_ms=rest_ms)) is Keep.START:
                 self.search_pace.note_found()
             elif not may_borrow:
                 self.search_pace.note_returned(job.record)
+
+    def _may_hold_up_awaited(self, job: LockedJob) -> bool:
+        """Return whether an awaited job may be behind a job of its key, which would not just wait like the others."""
+        if self._limiter is None or not self._limiter.has_line(job):
+            return False
+        find_function = self._processor.find_function
+        function = find_function(job.record)
+        return all(find_function(lender.record) != function for lender in self.lent_slots.waits)
 
     def _review_held_jobs(self) -> None:
         """Ask the rule about each waiting job. Set the timer again if some stay."""

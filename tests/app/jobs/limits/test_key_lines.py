@@ -1,0 +1,257 @@
+"""Jobs of one key start in the order of sending. The referee is that order."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import random
+import re
+from collections import defaultdict
+from typing import Any
+
+import pytest
+
+from redbroker import Job, RedBroker, Retry
+from redbroker.base.errors import ErrorCode, KafkaError
+from redbroker.broker.requests.queue_permissions import CALL_PERMISSIONS
+from redbroker.jobs.redis_store import RedisStore
+from tests.support.remote_engines import redirect
+from tests.support.servers import Server
+from tests.support.waiting import until
+from tests.support.worker_process import WorkerProcess
+
+pytestmark = pytest.mark.slow
+
+
+class Ledger:
+    """Services that book entries of accounts, and what they have done."""
+
+    def __init__(self) -> None:
+        self.sent = defaultdict[int, list[int]](list)
+        self.started = defaultdict[int, list[int]](list)
+        self.ended = list[int]()
+        self.attempts = set[int]()
+        self.fails = lambda number: False
+
+    def create_app(self, url: str, of_function: Any = (), **of_queue: Any) -> RedBroker:
+        app = RedBroker(url)
+
+        @app.queue("ledger", **of_queue).function(key="{account}", max_running_per_key=1, **dict(of_function))
+        async def book(job: Job, account: int, number: int, seconds: float) -> None:
+            if number not in self.started[account]:
+                self.started[account].append(number)
+            self.attempts.add(job.attempt)
+            await asyncio.sleep(seconds)
+            if self.fails(number):
+                raise ConnectionError
+            self.ended.append(number)
+
+        self.book = book
+        return app
+
+    async def send(self, accounts: list[int], seconds: float = 0.01) -> None:
+        """Send through the app that was created last."""
+        sends = []
+        for account in accounts:
+            number = sum(map(len, self.sent.values()))
+            self.sent[account].append(number)
+            sends.append(self.book.send(account, number, seconds))
+        await asyncio.gather(*sends)
+
+    async def check(self, timeout_s: float = 50) -> None:
+        count = sum(map(len, self.sent.values()))
+        await until(lambda: len(self.ended) >= count, timeout_s)
+        assert self.started == self.sent
+        assert sorted(self.ended) == list(range(count))
+        assert self.attempts == {1}
+
+
+def draw_accounts(count: int) -> list[int]:
+    return random.Random(count).choices(range(6), weights=[8, 4, 2, 1, 1, 1], k=count)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    "options",
+    [{}, {"concurrency": 1}, {"partitions": 3}, {"max_running": 2}, {"of_function": {"rate": "20/s"}}],
+    ids=str,
+)
+async def test_processes_that_race_keep_the_order(
+    valkey: Server, options: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    ledger = Ledger()
+    async with contextlib.AsyncExitStack() as stack:
+        for _ in range(3):
+            await stack.enter_async_context(ledger.create_app(valkey.url, **options))
+        await asyncio.sleep(1)
+        caplog.clear()
+        await ledger.send(draw_accounts(120))
+        await ledger.check(timeout_s=15)
+    assert not [record for record in caplog.records if record.levelno >= logging.WARNING]
+
+
+async def test_the_order_holds_through_a_worker(valkey: Server) -> None:
+    ledger = Ledger()
+    with WorkerProcess(valkey.url) as worker:
+        url = f"kafka://127.0.0.1:{worker.wait_ready()}"
+        async with ledger.create_app(url), ledger.create_app(url):
+            await ledger.send(draw_accounts(120), seconds=0)
+            await ledger.check()
+
+
+async def test_jobs_run_through_a_worker_without_lines(valkey: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delitem(CALL_PERMISSIONS, "line_up")
+    monkeypatch.delitem(CALL_PERMISSIONS, "advance_lines")
+    redirect(monkeypatch, valkey, kafka=None)
+    ledger = Ledger()
+    async with ledger.create_app(valkey.url):
+        await ledger.send(draw_accounts(60), seconds=0)
+        await until(lambda: len(ledger.ended) == 60)
+    assert ledger.attempts == {1}
+
+
+@pytest.mark.virtual_time
+async def test_a_process_that_stalls_after_its_read_holds_up_only_its_keys(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def stall(*arguments: Any) -> Any:
+        patch.undo()
+        await asyncio.sleep(8)
+        return await RedisStore.line_up(*arguments)
+
+    ledger = Ledger()
+    with monkeypatch.context() as patch:
+        patch.setattr(RedisStore, "line_up", stall)
+        async with ledger.create_app(valkey.url):
+            await ledger.send([1])
+            await asyncio.sleep(1)
+            async with ledger.create_app(valkey.url):
+                await ledger.send([1, 2])
+                await asyncio.sleep(2)
+                assert ledger.ended == [2]
+                await ledger.check()
+
+
+@pytest.mark.virtual_time
+async def test_a_job_that_a_deploy_interrupts_ends_before_the_next_one(valkey: Server) -> None:
+    ledger = Ledger()
+    async with ledger.create_app(valkey.url, drain_s=0):
+        await ledger.send([1] * 5, seconds=2)
+        await until(lambda: len(ledger.started[1]) == 2)
+    async with ledger.create_app(valkey.url), ledger.create_app(valkey.url):
+        await ledger.check(timeout_s=12)
+    assert ledger.ended == ledger.sent[1]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("loses_lines", [False, True])
+async def test_the_order_outlasts_the_time_for_which_jobs_are_parked(valkey: Server, loses_lines: bool) -> None:
+    ledger = Ledger()
+    apps: list[Any] = [ledger.create_app(valkey.url) for _ in range(2)]
+    async with apps[0], apps[1]:
+        for app in apps:
+            app.connection.engine.shares.park_ms = 3_000
+        await ledger.send([0, 1], seconds=11)
+        await ledger.send(draw_accounts(100))
+        await asyncio.sleep(10)
+        [key] = valkey.command("KEYS", "*parked")
+        assert valkey.command("ZCARD", key) < 100
+        if loses_lines:
+            valkey.command("DEL", key)
+        await ledger.send([0, 1])
+        await ledger.check()
+
+
+@pytest.mark.virtual_time
+async def test_jobs_that_have_waited_for_an_outage_start_in_order(valkey: Server) -> None:
+    ledger = Ledger()
+    ledger.fails = lambda number: True
+    retry = Retry(outage_on=(ConnectionError,))
+    async with ledger.create_app(valkey.url, retry=retry), ledger.create_app(valkey.url, retry=retry):
+        await ledger.send(draw_accounts(60))
+        await asyncio.sleep(10)
+        ledger.fails = lambda number: False
+        await ledger.check()
+
+
+@pytest.mark.virtual_time
+async def test_one_job_with_the_error_of_an_outage_does_not_hold_up_its_key(valkey: Server) -> None:
+    ledger = Ledger()
+    ledger.fails = lambda number: number == 0
+    async with ledger.create_app(valkey.url, retry=Retry(outage_on=(ConnectionError,))):
+        await ledger.send([1] * 10)
+        await until(lambda: ledger.ended == list(range(1, 10)), timeout_s=2)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("call", ["line_up", "advance_lines"])
+async def test_lost_replies_cost_no_attempt_and_no_lock_time(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, call: str
+) -> None:
+    method = getattr(RedisStore, call)
+    draws = random.Random(1)
+
+    async def lose_some(*arguments: Any) -> Any:
+        reply = await method(*arguments)
+        if draws.random() < 0.3:
+            raise KafkaError(ErrorCode.NETWORK_EXCEPTION)
+        return reply
+
+    monkeypatch.setattr(RedisStore, call, lose_some)
+    ledger = Ledger()
+    async with ledger.create_app(valkey.url), ledger.create_app(valkey.url):
+        await ledger.send(draw_accounts(60))
+        await ledger.check()
+
+
+@pytest.mark.virtual_time
+async def test_the_next_job_of_a_key_does_not_start_in_a_paused_queue(valkey: Server) -> None:
+    ledger = Ledger()
+    app: Any = ledger.create_app(valkey.url)
+    async with app:
+        await ledger.send([1] * 3, seconds=2)
+        await asyncio.sleep(1)
+        app.connection.engine.shares.is_paused = lambda group: True
+        await asyncio.sleep(5)
+        assert ledger.started[1] == [0]
+        app.connection.engine.shares.is_paused = lambda group: False
+        await ledger.check()
+
+
+@pytest.mark.virtual_time
+async def test_an_awaited_job_behind_an_older_one_of_its_key_gets_a_lent_slot(valkey: Server) -> None:
+    ledger = Ledger()
+    app = RedBroker(valkey.url)
+    queue = app.queue("work", concurrency=2)
+
+    @queue.function(key="one", max_running_per_key=1)
+    async def step() -> None: ...
+
+    @queue.function
+    async def parent(number: int) -> None:
+        await asyncio.sleep(1)
+        await step.send()
+        sent = await step.options(result=True).send()
+        await sent.result(timeout_s=60)
+        ledger.ended.append(number)
+
+    async with app:
+        await asyncio.gather(parent.send(1), parent.send(2))
+        await until(lambda: len(ledger.ended) == 2, timeout_s=10)
+
+
+@pytest.mark.long
+async def test_a_job_of_a_busy_key_costs_few_calls_however_many_processes_are_idle(valkey: Server) -> None:
+    ledger = Ledger()
+    async with contextlib.AsyncExitStack() as stack:
+        for _ in range(4):
+            await stack.enter_async_context(ledger.create_app(valkey.url))
+        await ledger.send([1] * 220)
+        await until(lambda: len(ledger.ended) >= 20)
+        job_count = 220 - len(ledger.ended)
+        valkey.command("CONFIG", "RESETSTAT")
+        await ledger.check()
+        calls = dict(re.findall(rb"cmdstat_(\S+):calls=(\d+)", valkey.command("INFO", "commandstats")))
+    assert int(calls[b"evalsha"]) / job_count < 5.5
+    assert sum(map(int, calls.values())) / job_count < 47
