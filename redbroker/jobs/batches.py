@@ -46,6 +46,13 @@ def parse_job_start(start: bytes, value_bytes: int) -> tuple[bytes | None, bytes
     return key, value
 
 
+def has_key(batch: bytes) -> bool:
+    """Return whether the job in an uncompressed batch of its own has a key. That is much faster than decoding."""
+    _, position = read_varint(batch, HEADER_BYTES)  # the length of the record
+    key_length, _ = read_varint(batch, position + 3)  # its attributes and its two deltas are 0
+    return key_length >= 0
+
+
 def decode_job_batches(
     engine: Engine, read: Read, batches: Iterable[StoredBatch]
 ) -> Iterator[tuple[StoredBatch, list[ConsumerRecord] | KafkaError]]:

@@ -20,7 +20,7 @@ from redbroker.engine.shares.reader import ShareReader, ShareRules
 from redbroker.engine.shares.results import second_id
 from redbroker.engine.shares.schedules import Schedule
 from redbroker.engine.shares.shares import EXHAUSTED, REJECTED, Acknowledgement, AcquiredRange, ShareLimits
-from redbroker.jobs.batches import BYTES_MAX, HEADERS_MAX, parse_job_start
+from redbroker.jobs.batches import BYTES_MAX, HEADERS_MAX, has_key
 from redbroker.jobs.changes import STORE_TIMEOUT_S, QueueChanges
 from redbroker.jobs.expiry import can_expire
 from redbroker.jobs.option_rules import check_skip_if_busy
@@ -608,10 +608,7 @@ class RedisStore(RedisSets):
 
 def must_keep_order(record: NewRecord) -> bool:
     """Return whether a job has a `key=` and no delay. Such jobs start in the order of sending."""
-    if record.due_ms or record.delay_ms:
-        return False
-    key, _ = parse_job_start(record.batch, value_bytes=0) or (None, None)
-    return key is not None
+    return not record.due_ms and not record.delay_ms and has_key(record.batch)
 
 
 def decode_single_job(batch: bytes | memoryview) -> Record | None:
