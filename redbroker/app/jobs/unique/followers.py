@@ -25,11 +25,18 @@ def release_follower_when_awaited(store: QueueStore, queue: str, job: LockedJob)
     """Listen to the waits of the job in the current task. Only Redis knows which awaited job is its follower."""
     report_wait = ON_RESULT_WAIT.get()
     loop = asyncio.get_running_loop()
+    poll_counts: dict[str, int] = {}
 
     def on_wait(event: WaitEvent, awaited_queue: str, awaited_id: str) -> None:
         if report_wait is not None:
             report_wait(event, awaited_queue, awaited_id)
-        if event == "began" and awaited_queue == queue:
+        if awaited_queue != queue:
+            return
+        is_waiting = event == "began"
+        if event == "polled":  # one look at a status is no wait
+            poll_counts[awaited_id] = poll_counts.get(awaited_id, 0) + 1
+            is_waiting = poll_counts[awaited_id] == 2
+        if is_waiting:
             with contextlib.suppress(RuntimeError):  # the event loop is closed
                 loop.call_soon_threadsafe(_start_release, store, job, awaited_id)
 

@@ -176,3 +176,44 @@ async def test_a_job_can_wait_for_its_follower(valkey: Server, monkeypatch: pyte
     async with app:
         sent = await count.options(**UNTIL_START).send(2)
         assert await sent.result() == 2
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(("polls_max", "expected"), [(1, ["first", "follower"]), (20, ["follower", "first"])])
+async def test_a_job_can_poll_its_follower(valkey: Server, polls_max: int, expected: list[str]) -> None:
+    app = RedBroker(valkey.url)
+    ended = []
+
+    @app.queue("index").function(result=True)
+    async def update(name: str) -> None:
+        if name == "first":
+            follower = await update.options(**UNTIL_START).send("follower")
+            for _ in range(polls_max):
+                await follower.status()
+                await asyncio.sleep(0.1)
+        ended.append(name)
+
+    async with app:
+        await update.options(**UNTIL_START).send("first")
+        await until(lambda: len(ended) == 2)
+    assert ended == expected
+
+
+async def test_a_follower_waits_for_an_outage_and_a_rate() -> None:
+    app = RedBroker()
+    is_away = True
+    started = []
+
+    @app.queue("index").function(retry=Retry(outage_on=(ConnectionError,)), rate="2/m")
+    async def update(name: str) -> None:
+        started.append(name)
+        if is_away:
+            raise ConnectionError
+
+    async with app.test() as t:
+        for name in "first", "follower":
+            await update.options(**UNTIL_START).send(name)
+            await t.advance(70)
+        is_away = False
+        await t.advance("5m")
+    assert started.index("follower") == len(started) - 1
