@@ -388,7 +388,7 @@ async def test_small_batches_that_take_long_to_decode_end_a_page_and_stop_emptyi
 
 
 async def test_a_change_does_not_begin_after_its_time(shop: Team, monkeypatch: pytest.MonkeyPatch) -> None:
-    await shop.call("add")
+    await shop.call("add", delay_ms=60_000)
     monkeypatch.setattr("redbroker.broker.requests.queue_quotas.TURN_S", -1)
     late = await shop.worker.send(change_queue.API, 0, queue="shop.jobs", change="empty", job="")
     assert (late.error_code, await shop.engine.delayed.count(shop.topic, 0)) == (ErrorCode.REQUEST_TIMED_OUT, 1)
