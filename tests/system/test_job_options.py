@@ -31,6 +31,7 @@ RARE_CASES = {
     "a key is sent again after its job has expired": "expires+unique-downtime-9",
     "a set is opened again during its final job": "final+retry+unique-nothing-3",
     "a member and its final job are redriven": "member-redrive-1",
+    "jobs of a key are given back at a stop": "burst+per_key-downtime-0",
 }
 """Few seeds draw these situations. If you change what `Program` draws, look for new ones."""
 

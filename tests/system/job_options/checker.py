@@ -45,12 +45,12 @@ def find_ending(history: History, job: Send) -> tuple[str, float]:
         return "cancelled", max(last_s, cancels[0].start_s)
     if job.is_new is None and not runs and list_rivals(history, job):
         return "duplicate", last_s
+    if "expires" in job.options and all(run.outcome == "ConnectionError" for run in runs):
+        return "expired", max(last_s, find_due_s(history, job) + job.options["expires"])
     if job.route == "schedule" and job.options["skip_if_busy"]:  # it has the name of its schedule, and ends with it
         cancelled_s = history.list_actions("schedule")[0].end_s
         if last_s <= cancelled_s:
             return "cancelled", cancelled_s
-    if "expires" in job.options and all(run.outcome == "ConnectionError" for run in runs):
-        return "expired", max(last_s, find_due_s(history, job) + job.options["expires"])
     return "lost", math.inf
 
 
