@@ -62,6 +62,8 @@ class RedisStore(RedisSets):
     """
 
     has_only_kafka_apis = False
+    may_append_due = True
+    """Whether `add` may move due jobs into the log. These include the jobs of other senders."""
 
     def __init__(
         self, engine: Engine, queue: str, timeout_s: float = STORE_TIMEOUT_S, results: Results | None = None
@@ -129,7 +131,7 @@ class RedisStore(RedisSets):
             for index, result in zip(duplicate_indexes, results, strict=True):
                 stored_ids[index] = value_or_raise(result)
         for record, stored_id in zip(reversed(records), reversed(stored_ids), strict=True):
-            if record.id == stored_id and must_keep_order(record):
+            if self.may_append_due and record.id == stored_id and must_keep_order(record):
                 await self._append_up_to(RecordLocation(topic, number, record.id))
                 break
         return stored_ids

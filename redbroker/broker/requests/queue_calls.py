@@ -23,6 +23,7 @@ from redbroker.broker.requests.queue_permissions import (
     MEMBER_PERMISSIONS,
     build_no_topic_error,
     find_queue_topic,
+    may_run_jobs,
     may_store,
     require_queue_permissions,
 )
@@ -137,6 +138,8 @@ async def execute_call(call: Any, topics: Sequence[Topic], ctx: RequestContext) 
                     ctx.require(Permission.DESCRIBE_TOPIC, topic_name)
             async with ctx.audit_block("create queue", queue=queue):
                 await store.create(**arguments)
+        if call_name in ("add", "add_many"):
+            store.may_append_due = may_run_jobs(queue, arguments["topic"], ctx)
         method = getattr(store, call_name)
         if call_name in CANCELLED_JOB_ARGUMENTS:
             job = arguments[CANCELLED_JOB_ARGUMENTS[call_name]]

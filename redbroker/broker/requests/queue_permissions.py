@@ -79,6 +79,12 @@ def build_no_topic_error() -> KafkaError:
     return KafkaError(ErrorCode.UNKNOWN_TOPIC_OR_PARTITION, "The queue has no topic.")
 
 
+def may_run_jobs(queue: str, topic: Topic, ctx: RequestContext) -> bool:
+    """Return whether the client may take the jobs in a topic of a queue. This is not audited."""
+    may_read_topic = ctx.allows(Permission.READ_TOPIC, topic.name, quiet=True)
+    return may_read_topic and ctx.allows(Permission.READ_GROUP, queue, quiet=True)
+
+
 async def may_store(queue: str, ctx: RequestContext) -> bool:
     """Return True if the client may store job states and reports under the name `queue`.
 
