@@ -27,20 +27,20 @@ if TYPE_CHECKING:
 RESTING_MAX = 1_000_000
 """So many jobs of a partition can wait for an outage before they hold up newer ones."""
 AFTER_FAILED_CALL = GiveBack(delay_ms=1_000)
-IN_FREE_SLOT = Facts(Slot.FREE)
 
 
 class Dispatcher:
     """Moves the `jobs` of one queue from waiting to running, or back to the queue.
 
-    run_job          runs a job that has got a slot, and calls `note_ended`
-    suspect_from     the lowest attempt number that can be a job's last
+    `suspect_from` is the lowest attempt number that can be a job's last.
     """
+
+    run_job: Callable[[LockedJob], Coroutine[Any, Any, None]]
+    """Runs a job that has got a slot, and calls `note_ended`. It must be set before the first job arrives."""
 
     def __init__(
         self,
         jobs: HeldJobs,
-        run_job: Callable[[LockedJob], Coroutine[Any, Any, None]],
         *,
         concurrency: int,
         suspect_from: int,
@@ -50,7 +50,6 @@ class Dispatcher:
         limiter: Limiter | None,
         outages: JobOutages,
     ) -> None:
-        self._run_job = run_job
         self._suspect_from = suspect_from
         self._processor = processor
         self._limiter = limiter
@@ -108,8 +107,8 @@ class Dispatcher:
                 continue
             if self._outages.paces:
                 self._carry_out(job, Facts(Slot.FREE, rest_ms=self._ask_outages(job)))
-            else:
-                self._carry_out(job, IN_FREE_SLOT)
+            else:  # the free slot is the only fact, so the answer is known. This runs for each job
+                self._start(job, self._context.copy())
         if self.lent_slots.waits:
             self._fill_lent_slots()
         if waiting and self._hold_timer is None:
@@ -243,12 +242,15 @@ class Dispatcher:
             context = self._context.copy()
             if facts.slot is Slot.LENT:
                 context.run(IN_LENT_SLOT.set, True)
-            self.jobs.running.add(job)
-            job.since_s = self._loop.time()
-            job.task = self._loop.create_task(self._run_job(job), context=context)
+            self._start(job, context)
         elif isinstance(decision, GiveBack) and decision.line is None:
             self.give_back(job, decision)
         return decision
+
+    def _start(self, job: LockedJob, context: contextvars.Context) -> None:
+        self.jobs.running.add(job)
+        job.since_s = self._loop.time()
+        job.task = self._loop.create_task(self.run_job(job), context=context)
 
     def _keep_held(self, facts_by_job: Mapping[LockedJob, Facts]) -> None:
         """Remove the jobs that the rule does not hold from the waiting ones."""

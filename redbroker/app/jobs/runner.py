@@ -200,7 +200,6 @@ class QueueRunner(Runner):
         attempts_max, alone_from = worker.attempt_limits
         self._dispatcher: Dispatcher = Dispatcher(
             self._jobs,
-            lambda job: self._executor.run_job(job),
             concurrency=worker.concurrency,
             suspect_from=alone_from,
             lent_slots=self._lent_slots,
@@ -228,6 +227,7 @@ class QueueRunner(Runner):
             supervisor=self._supervisor,
             limiter=self._limiter,
         )
+        self._dispatcher.run_job = self._executor.run_job
         firm_attempts = worker.collect_firm_attempts(queue.limit, queue.has_explicit_lock)
         self._firm_locks = FirmLocks(firm_attempts, processor.find_function)
         # In memory, a jump of the clock is no outage.
