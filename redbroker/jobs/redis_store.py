@@ -553,12 +553,12 @@ class RedisStore(RedisSets):
         return grants, rooms[:limit_count], [job_count for job_count, _ in rooms[limit_count:]]
 
     async def line_up(
-        self, topic: Topic, number: int, member: str, version: str, lined_jobs: Sequence[tuple[int, str, int]]
+        self, topic: Topic, number: int, member: str, lined_jobs: Sequence[tuple[int, str, int]]
     ) -> tuple[bool, list[int]]:
         """Add jobs to the lines of their keys, and park those whose turn it is not."""
         shares = self._engine.shares
         share = shares.of(topic, number, self._queue)
-        return await line_up_jobs(self._engine.storage, share, member, version, lined_jobs, shares.park_ms)
+        return await line_up_jobs(self._engine.storage, share, member, lined_jobs, shares.park_ms)
 
     async def advance_lines(
         self,

@@ -347,7 +347,6 @@ class Calls(Protocol):
         topic: Topic,
         number: int,
         member: Word,
-        version: Digest,
         lined_jobs: Annotated[list[LinedJob], Field(min_length=1, max_length=2 * PARKED_PER_CALL_MAX, fail_fast=True)],
     ) -> tuple[bool, list[int]]:
         """Add jobs to the lines of their keys, and park those whose turn it is not. Workers of 0.10.0 lack this call.

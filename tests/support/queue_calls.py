@@ -52,7 +52,6 @@ ARGUMENTS = {
     "lease_ms": 60_000,
     "held_keys": [[f"/{'a' * 12}/{'b' * 20}", 1, 0]],
     "lock_max": 1,
-    "version": "0",
     "lined_jobs": [[0, f"/{'a' * 12}/{'b' * 20}", 1]],
     "steps": [[f"/{'a' * 12}/{'b' * 20}", 1, 1, []]],
     "wanted_keys": [[0]],

@@ -17,6 +17,7 @@ from redbroker.app.jobs.starting.start_rule import HOLD_S_MAX, Facts, GiveBack, 
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.job_processor import JobProcessor
+    from redbroker.app.jobs.lending.awaited_jobs import AwaitedJobs
     from redbroker.app.jobs.lending.lent_slots import LentSlots
     from redbroker.app.jobs.lending.search_pace import SearchPace
     from redbroker.app.jobs.limits.limiter import Limiter
@@ -45,6 +46,7 @@ class Dispatcher:
         concurrency: int,
         suspect_from: int,
         lent_slots: LentSlots,
+        awaited_jobs: AwaitedJobs,
         search_pace: SearchPace,
         processor: JobProcessor,
         limiter: Limiter | None,
@@ -60,6 +62,7 @@ class Dispatcher:
         self._suspect_job: LockedJob | None = None
         self.jobs = jobs
         self.lent_slots = lent_slots
+        self.awaited_jobs = awaited_jobs
         self.search_pace = search_pace
         self.concurrency = concurrency
         self.ended_count = 0
@@ -106,7 +109,7 @@ class Dispatcher:
             if not job.is_locked:
                 continue
             if self._outages.paces:
-                self._carry_out(job, Facts(Slot.FREE, rest_ms=self._ask_outages(job)))
+                self._carry_out(job, self._ask_outages(job, Facts(Slot.FREE)))
             else:  # the free slot is the only fact, so the answer is known. This runs for each job
                 self._start(job, self._context.copy())
         if self.lent_slots.waits:
@@ -161,7 +164,7 @@ class Dispatcher:
         jobs = [job for job in jobs if job.is_locked]
         if self._outages.paces:  # jobs that wait for an outage must not stand in line before newer ones
             for job in jobs:
-                self._carry_out(job, Facts(rest_ms=self._ask_outages(job)))
+                self._carry_out(job, self._ask_outages(job, Facts()))
         lines = await limiter.find_lines([job for job in jobs if job.is_locked and not self._is_suspect(job)])
         await self._give_back_or_park(limiter, {job: Facts(full_line=line) for job, line in lines.items()})
 
@@ -180,20 +183,23 @@ class Dispatcher:
             job = self.jobs.waiting.popleft()
             if not job.is_locked:
                 continue
-            may_borrow = self.lent_slots.may_borrow(job) or self._may_hold_up_awaited(job)
-            rest_ms = self._ask_outages(job) if may_borrow else None
-            if self._carry_out(job, Facts(Slot.LENT, may_borrow=may_borrow, rest_ms=rest_ms)) is Keep.START:
+            facts = self._ask_lent_slots(job)
+            if facts.may_borrow:
+                facts = self._ask_outages(job, facts)
+            if self._carry_out(job, facts) is Keep.START:
                 self.search_pace.note_found()
-            elif not may_borrow:
+            elif not facts.may_borrow:
                 self.search_pace.note_returned(job.record)
 
-    def _may_hold_up_awaited(self, job: LockedJob) -> bool:
-        """Return whether an awaited job may be behind a job of its key, which would not just wait like the others."""
-        if self._limiter is None or not self._limiter.has_line(job):
-            return False
-        find_function = self._processor.find_function
-        function = find_function(job.record)
-        return all(find_function(lender.record) != function for lender in self.lent_slots.waits)
+    def _ask_lent_slots(self, job: LockedJob) -> Facts:
+        """Return the facts for a lent slot. A job can be awaited itself, or stand before an awaited one of its key."""
+        if self.lent_slots.may_borrow(job):
+            return Facts(Slot.LENT, may_borrow=True)
+        turn_count = 0 if self._limiter is None else self._limiter.count_turns(job)
+        if not turn_count or not self.awaited_jobs.may_have_key_of(job):
+            return Facts(Slot.LENT)
+        # With several turns, it could take the last permit of its key, and then wait like the others.
+        return Facts(Slot.LENT, may_borrow=turn_count == 1, may_be_overtaken=turn_count > 1)
 
     def _review_held_jobs(self) -> None:
         """Ask the rule about each waiting job. Set the timer again if some stay."""
@@ -209,16 +215,17 @@ class Dispatcher:
         if waiting:
             self._hold_timer = self._loop.call_later(HOLD_S_MAX, self._review_held_jobs)
 
-    def _ask_outages(self, job: LockedJob) -> int | None:
-        """Return for how many ms a job waits for an outage. With None, it may have used up a turn to try."""
+    def _ask_outages(self, job: LockedJob, facts: Facts) -> Facts:
+        """Add to the facts whether a job waits for an outage. If not, it may have used up a turn to try."""
         function = self._processor.find_function(job.record)
         if function is None or function not in self._outages.paces or self._processor.has_expired(job):
-            return None
+            return facts
         has_room = self._limiter is None or self._limiter.has_room_for(job)
         rest_ms = self._outages.admit(job, function, has_room=has_room, slot_count=self.concurrency)
         if rest_ms is not None and self._limiter is not None:
             self._limiter.note_dropped(job)
-        return rest_ms
+            facts = facts._replace(may_be_overtaken=self._limiter.is_in_shared_line(job))
+        return facts._replace(rest_ms=rest_ms)
 
     def _is_suspect(self, job: LockedJob) -> bool:
         """Return whether a job may have killed its last process, and may have no attempt after this one."""
@@ -234,6 +241,8 @@ class Dispatcher:
     def give_back(self, job: LockedJob, decision: GiveBack) -> None:
         """Return a job to its queue, unless this process has finished it, or has lost its lock."""
         job.finish("return", decision.delay_ms)
+        if decision.ends_turn and self._limiter is not None:
+            self._limiter.end_turn(job)
 
     def _carry_out(self, job: LockedJob, facts: Facts) -> Keep | GiveBack:
         """Ask the rule, start or return the job, and return the decision. Jobs for a line are left to the caller."""

@@ -114,7 +114,7 @@ class JobExecutor:
             job.task = None  # its context has the job, so the two would keep each other until a garbage collection
             if give_back is not None:
                 dispatcher.give_back(job, give_back)
-            if self._limiter is not None and (give_back is None or give_back.ends_turn):
+            elif self._limiter is not None:
                 self._limiter.end_turn(job)
             if permit is not None:
                 permit.release()

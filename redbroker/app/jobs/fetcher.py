@@ -231,6 +231,7 @@ class JobFetcher:
         async with self._read_lock:
             with self._locks.reading():
                 await self._lock_jobs(max_jobs, is_search=True)
+        await dispatcher.awaited_jobs.update_keys()
         pace.end_read(dispatcher.lent_slots.longest_awaited_id)
         with contextlib.suppress(TimeoutError):
             async with timeout(pace.delay_s):

@@ -493,7 +493,9 @@ class JobProcessor:
         # Round down to whole seconds, because neighbouring jobs with the same delay are stored together.
         extra_delay_ms = self._unknown_job_count // 1000 * 1000
         self._reporter.note_error(job, reason)
-        return GiveBack(min(UNKNOWN_DELAY_MS + extra_delay_ms, UNKNOWN_DELAY_MS_MAX))
+        delay_ms = min(UNKNOWN_DELAY_MS + extra_delay_ms, UNKNOWN_DELAY_MS_MAX)
+        is_function_missing = self.find_function(job.record) is None  # the other functions must not wait for it
+        return GiveBack(delay_ms, ends_turn=is_function_missing)
 
     def _may_be_known_soon(self, job: LockedJob, reason: str) -> bool:
         """Return whether a job that this process cannot call should wait for another version of the app.

@@ -27,6 +27,7 @@ from redbroker.app.jobs.executor import JobExecutor
 from redbroker.app.jobs.fetcher import JobFetcher
 from redbroker.app.jobs.finished_jobs import FinishedJobs
 from redbroker.app.jobs.job_processor import JobProcessor
+from redbroker.app.jobs.lending.awaited_jobs import AwaitedJobs
 from redbroker.app.jobs.lending.deadlocks import DeadlockWatch
 from redbroker.app.jobs.lending.lent_slots import Demand, LentSlots
 from redbroker.app.jobs.lending.search_pace import SearchPace
@@ -197,12 +198,14 @@ class QueueRunner(Runner):
             is_at_limit=lambda: self._limiter is not None and self._limiter.is_at_limit,
             on_new_wait=lambda: self._dispatcher.offer_lent_slots(),
         )
+        awaited_jobs = AwaitedJobs(queue, worker, sender, self._lent_slots, processor.find_function)
         attempts_max, alone_from = worker.attempt_limits
         self._dispatcher: Dispatcher = Dispatcher(
             self._jobs,
             concurrency=worker.concurrency,
             suspect_from=alone_from,
             lent_slots=self._lent_slots,
+            awaited_jobs=awaited_jobs,
             search_pace=SearchPace(clock),
             processor=processor,
             limiter=self._limiter,
@@ -214,6 +217,7 @@ class QueueRunner(Runner):
             sender,
             running=self._jobs.running,
             slots=self._lent_slots,
+            awaited_jobs=awaited_jobs,
             find_function=processor.find_function,
             list_outages=self._job_outages.list_outages,
         )

@@ -3,21 +3,21 @@
 -- The jobs are in the order of their offsets. `line` is empty for a job without one. With a `size` above 0, `owner` has
 -- just locked the job, and wants to start it. With 0, it has only read the record.
 --
--- Jobs join their lines in the order of the log. The entry " <version> <offset>" is the *mark*: all jobs before that
--- offset have joined. Processes with other limits build other lines, so each `version` has its own mark.
+-- Jobs join their lines in the order of the log. The entry " <mark> <lost_end>" says that all jobs before the offset
+-- `mark` have joined. Parked jobs are in a line already, unless they are before `lost_end`: `parked` was missing then.
 --
 -- If the call lacks jobs after the mark, `is_complete` is 0, nothing is parked, and the offsets are the first of these
 -- jobs. The caller reads their records, and calls again. Otherwise the offsets are those of the jobs that may start.
 --
 -- KEYS     state shares held due parked
--- ARGV     topic_id owner version park_ms:int
+-- ARGV     topic_id owner park_ms:int
 -- REST     offset line size
 -- RETURNS  is_complete offset...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock key_lines
 
 local MISSING_MAX = 500
-local MARKS_MAX = 8
+local RETURNED_MS_MAX = 60000 -- a job that is due later is parked
 
 local id, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
 if id ~= topic_id then return wrong_topic(id) end
@@ -33,21 +33,11 @@ for i = REST, #ARGV, 3 do
   is_listed[job.offset] = true
 end
 
--- Returns the mark of this version, and the entry that a new mark replaces, if any.
-local function load_mark()
-  local entries = redis.call('ZRANGE', parked, '( ', '(!', 'BYLEX')
-  local oldest_entry = nil
-  local oldest_offset = math.huge
-  for _, entry in ipairs(entries) do
-    local its_version, offset = string.match(entry, '^ (%S*) (%d+)')
-    if its_version == version then return tonumber(offset), entry end
-    if tonumber(offset) < oldest_offset then
-      oldest_entry = entry
-      oldest_offset = tonumber(offset)
-    end
-  end
-  return 0, #entries >= MARKS_MAX and oldest_entry or nil
-end
+local last_offset = jobs[#jobs].offset
+local first_entry = redis.call('ZRANGE', parked, 0, 0)[1]
+local stored_mark, lost_end = string.match(first_entry or '', '^ (%d+) (%d+)')
+local mark = math.max(tonumber(stored_mark or 0), lines.log_start)
+lost_end = first_entry and tonumber(lost_end or 0) or last_offset
 
 -- Returns the jobs from `first` to `last` that the call lacks, and the offset before which it lacks none.
 local function find_missing(first, last)
@@ -63,7 +53,8 @@ local function find_missing(first, last)
     if #texts == RANGES_MAX then known_end = math.min(last, ranges[#ranges].last) + 1 end
   end
   for _, range in ipairs(ranges) do
-    if not has_failed(range, now) then
+    local is_in_line = range.owner == FREE and range.due_ms > now + RETURNED_MS_MAX and range.first >= lost_end
+    if not is_in_line and not has_failed(range, now) then
       for offset = math.max(first, range.first), math.min(last, range.last) do
         if #missing == MISSING_MAX then break end
         lines.ranges[offset] = range
@@ -112,16 +103,13 @@ local function is_in_front(job)
 end
 
 -- 1. Move the mark as far as all jobs are known.
-local last_offset = jobs[#jobs].offset
-local mark, old_mark_entry = load_mark()
-mark = math.max(mark, lines.log_start)
 local new_mark = mark
 local offsets = {}
 if mark <= last_offset then offsets, new_mark = find_missing(mark, last_offset) end
 local is_complete = new_mark > last_offset
 if new_mark > mark then
-  if old_mark_entry then table.insert(lines.old_entries, old_mark_entry) end
-  table.insert(lines.new_entries, string.format(' %s %.0f', version, new_mark))
+  if stored_mark then table.insert(lines.old_entries, first_entry) end
+  table.insert(lines.new_entries, string.format(' %.0f %.0f', new_mark, lost_end))
 end
 
 -- 2. Let each job join its line: parked, or with an entry of its own.

@@ -57,12 +57,11 @@ async def line_up_jobs(
     storage: Storage,
     share: SharePartition,
     member: str,
-    version: str,
     jobs: Iterable[tuple[int, str, int]],
     park_ms: int = PARK_MS,
 ) -> tuple[bool, list[int]]:
     """Add jobs to the lines of their keys. `lua/line_up.lua` describes the arguments and the results."""
-    args: list[bytes | str | int] = [share.partition.topic.hex, f"={member}", version, park_ms]
+    args: list[bytes | str | int] = [share.partition.topic.hex, f"={member}", park_ms]
     for job in sorted(jobs):
         args += job
     is_complete, *offsets = await storage.run(script("line_up"), _list_keys(share), args)

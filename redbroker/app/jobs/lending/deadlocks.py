@@ -11,17 +11,14 @@ import logging
 from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING, NamedTuple
 
+from redbroker.app.jobs.lending.awaited_jobs import AWAITED_MAX, AwaitedJobs, NeededJob
 from redbroker.app.jobs.lending.lent_slots import FIX
 from redbroker.app.jobs.stores import get_queue_store
 from redbroker.base.earlier_names import get_earlier_logger_name
-from redbroker.base.errors import value_or_raise
 from redbroker.base.progress import STALLED_S, DueStep
-from redbroker.engine.log.log import Read
 from redbroker.engine.metadata.configs import PAUSED
 from redbroker.jobs.origin import Origin
-from redbroker.jobs.records import list_priority_topics, read_job_id
-from redbroker.jobs.set_ids import SetId
-from redbroker.wire.records import iter_records, read_header
+from redbroker.jobs.records import read_job_id
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.lending.lent_slots import LentSlots
@@ -30,22 +27,10 @@ if TYPE_CHECKING:
     from redbroker.app.jobs.worker import Worker
     from redbroker.app.sending.sender import Sender
     from redbroker.client.types import ConsumerRecord
-    from redbroker.engine.shares.job_sets import SetMember
-    from redbroker.engine.shares.results import StoredJob
 
 log = logging.getLogger(get_earlier_logger_name("redbroker.app.jobs.runner"))
 
 CHECK_INTERVAL_S = 5.0
-AWAITED_MAX = 10
-"""A check reads so many of the jobs for which one job or set waits."""
-
-
-class NeededJob(NamedTuple):
-    """An unfinished job for which a running one waits. Its `key` is known only if it is a member of a set."""
-
-    id: str
-    state: StoredJob
-    key: bytes | None = None
 
 
 class BlockedJob(NamedTuple):
@@ -67,12 +52,13 @@ class DeadlockWatch:
         *,
         running: Collection[LockedJob],
         slots: LentSlots,
+        awaited_jobs: AwaitedJobs,
         find_function: Callable[[ConsumerRecord], str | None],
         list_outages: Callable[[], Collection[str]],
     ) -> None:
         self._queue = queue
         self._worker = worker
-        self._sender = sender
+        self._awaited_jobs = awaited_jobs
         self._store = get_queue_store(sender, queue.name)
         self._running = running
         self._slots = slots
@@ -112,7 +98,7 @@ class DeadlockWatch:
         running_ids = {read_job_id(job.record) for job in self._running}
         blocked_jobs = []
         for queue, awaited_id in {wait for waits in waits_by_job for wait in waits}:
-            for needed_job in await self._load_needed_jobs(queue, awaited_id):
+            for needed_job in await self._awaited_jobs.load_needed_jobs(queue, awaited_id):
                 if needed_job.id in running_ids:
                     continue
                 blocked_job = await self._check_blocked(needed_job)
@@ -120,29 +106,6 @@ class DeadlockWatch:
                     return []
                 blocked_jobs.append(blocked_job)
         return blocked_jobs
-
-    async def _load_needed_jobs(self, queue: str, job_id: str) -> list[NeededJob]:
-        """Return a job unless it has ended. For a final job, return the first unfinished members, if there are any."""
-        store = get_queue_store(self._sender, queue)
-        state = await store.read(job_id)
-        if state is None or state.has_ended or state.queue != queue:
-            return []
-        if not Origin.from_state(state).topic:  # a final job has no position
-            for topic in filter(None, map(self._sender.engine.topics.get, list_priority_topics(queue))):
-                if members := await store.read_members(topic, job_id, "sent", 0, AWAITED_MAX):
-                    return await self._load_members(SetId(queue, topic.name, job_id), members)
-        return [NeededJob(job_id, state)]
-
-    async def _load_members(self, set_id: SetId, members: list[SetMember]) -> list[NeededJob]:
-        """Return those members of a set that have not ended."""
-        needed_jobs = []
-        for member in members:
-            job_id = set_id.compute_job_id(member.token)
-            state = await get_queue_store(self._sender, member.queue).read(job_id)
-            if state is not None and not state.has_ended:
-                record = next(iter_records(member.batch))
-                needed_jobs.append(NeededJob(job_id, state, record.key))
-        return needed_jobs
 
     async def _check_blocked(self, job: NeededJob) -> BlockedJob | None:
         """Return how the running jobs keep an unfinished job from starting, or None if they do not."""
@@ -170,7 +133,7 @@ class DeadlockWatch:
                 if len(holders) >= limit.running_max:
                     return shared_option
             if limit.per_key_max and holders:
-                key = needed_job.key or await self._load_key(origin)
+                key = needed_job.key or await self._awaited_jobs.load_key(origin)
                 holder_count = sum(record.key == key for record in holders)
                 if holder_count or key is None:
                     shared_option = "max_running_per_key"
@@ -182,19 +145,3 @@ class DeadlockWatch:
             return ""
         configs = await self._store.load_configs()
         return "" if configs.get(PAUSED) == "true" else shared_option
-
-    async def _load_key(self, origin: Origin) -> bytes | None:
-        """Return the key of a job, or None if its offset is unknown."""
-        engine = self._sender.engine
-        topic = engine.topics.get(origin.topic)
-        if topic is None or origin.offset < 0:
-            return None
-        one_batch_bytes = 1  # a read returns its first batch, however large it is
-        read = Read(topic, origin.partition, origin.offset, one_batch_bytes)
-        [result] = await engine.log.read([read], max_bytes=one_batch_bytes)
-        for stored in value_or_raise(result).batches:
-            offset_shift = stored.base_offset - read_header(stored.batch).base_offset
-            for record in iter_records(stored.batch):
-                if record.offset + offset_shift == origin.offset:
-                    return record.key
-        return None

@@ -108,6 +108,11 @@ class LentSlots:
         """The id of the job of this queue for which this process has waited longest."""
         return next(iter(self._demand.ids), None)
 
+    @property
+    def awaited_ids(self) -> list[str]:
+        """The ids of the jobs of this queue for which this process waits, the oldest wait first."""
+        return list(self._demand.ids)
+
     def is_lender(self, job: LockedJob) -> bool:
         """Return whether a job waits for a result."""
         return job in self._lenders

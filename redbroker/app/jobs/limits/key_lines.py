@@ -131,9 +131,7 @@ class KeyLines:
         """
         older_rows = list[LinedJob]()
         while True:  # each round moves the mark towards the last row
-            call = partial(
-                self._store.line_up, topic, partition, self._member_id, self._names.version, sorted(older_rows + rows)
-            )
+            call = partial(self._store.line_up, topic, partition, self._member_id, sorted(older_rows + rows))
             is_complete, offsets = await self._parked.call(call)
             if is_complete:
                 return set(offsets)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable, Iterable, Mapping
-from hashlib import blake2b
 from typing import TYPE_CHECKING
 
 from redbroker.engine.shares.key_names import KEY_NAME_LENGTH, build_key_name, build_key_prefix, get_key_prefix
@@ -41,9 +40,12 @@ class KeyNames:
         self._line_suffixes = {function: build_key_prefix(function).strip("/") for function in limits}
         self._line_suffixes[WHOLE_QUEUE] = ""
         self._queue_max = limits[WHOLE_QUEUE].per_key_max
-        declaration = sorted(functions), sorted(limits), sorted(self._prefixes)
-        self.version = blake2b(repr(declaration).encode(), digest_size=4).hexdigest()
-        """It is the same in all processes that put jobs into the same lines."""
+        self._common_functions = {function for function in functions if function not in limits}
+
+    def is_in_shared_line(self, record: ConsumerRecord) -> bool:
+        """Return whether jobs of other functions can be behind a job."""
+        functions = self._common_functions
+        return self._queue_max > 0 and len(functions) > 1 and self._find_function(record) in functions
 
     def get_max(self, name_or_line: str) -> int:
         """Return the limit of a name, or 0 if this process has none for it."""
@@ -66,8 +68,9 @@ class KeyNames:
     def list_lines(self, record: ConsumerRecord) -> list[str]:
         """Return the line in which a job would wait, for each of its names."""
         function = self._find_function(record)
-        if function is None:
-            return []
+        if function is None:  # it needs no permit, but another version of the app may have put it into a line
+            has_line = self._queue_max and record.key is not None
+            return [build_key_name(self._prefixes[WHOLE_QUEUE], record.key)] if has_line else []
         owners = [owner for owner in dict.fromkeys((function, WHOLE_QUEUE)) if owner in self._prefixes]
         if not owners:
             return []

@@ -154,14 +154,21 @@ class Limiter:
             await self._keys.line_up(jobs)
         except KafkaError as error:
             self._report_failed_call(error)
-            return [job for job in jobs if self.has_line(job)]
+            return [job for job in jobs if self.count_turns(job)]
         if self._keys.has_parked and not had_parked:
             self._wakeup.wake()  # the sweeps get more frequent
         return []
 
-    def has_line(self, job: LockedJob) -> bool:
-        """Return whether later jobs of its key wait for a job."""
-        return self._keys is not None and bool(self._keys.names.find_line(job.record))
+    def count_turns(self, job: LockedJob) -> int:
+        """Return how many jobs of a job's line may run at once, or 0 if it is in none."""
+        if self._keys is None:
+            return 0
+        line = self._keys.names.find_line(job.record)
+        return self._keys.names.get_front_size(line) if line else 0
+
+    def is_in_shared_line(self, job: LockedJob) -> bool:
+        """Return whether jobs of other functions can wait for the turn of a job to end."""
+        return self._keys is not None and self._keys.names.is_in_shared_line(job.record)
 
     async def find_lines(self, jobs: Sequence[LockedJob]) -> dict[LockedJob, str]:
         """Return those new jobs of a partition that would overtake a parked one of their function, with its line."""

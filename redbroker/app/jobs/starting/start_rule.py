@@ -51,6 +51,8 @@ class Facts(NamedTuple):
     """It may borrow, and a lent slot will be free soon. If it went back, it would be behind the whole backlog."""
     rest_ms: int | None = None
     """For how long it should wait for an outage."""
+    may_be_overtaken: bool = False
+    """Jobs behind it in the line of its key must not wait with it: they have other functions, or are awaited."""
     full_line: str | None = None
     """The line of its function or key, if that limit has no room for it."""
     lacks_permit: bool = False
@@ -65,15 +67,15 @@ def decide(facts: Facts) -> Keep | GiveBack:
     if facts.is_stopping or facts.is_second_suspect:
         return GiveBack()
     if facts.rest_ms is not None:
-        return GiveBack(delay_ms=facts.rest_ms)
+        return GiveBack(delay_ms=facts.rest_ms, ends_turn=facts.may_be_overtaken)
     if facts.full_line is not None:
         return GiveBack(line=facts.full_line)
     if facts.lacks_permit:
         return GiveBack()
-    if facts.slot is Slot.FREE:
+    if facts.slot is Slot.FREE or (facts.slot is Slot.LENT and facts.may_borrow):
         return Keep.START
-    if facts.slot is Slot.LENT:
-        return Keep.START if facts.may_borrow else GiveBack()  # the awaited job may be behind it
+    if facts.slot is Slot.LENT:  # the awaited job may be behind it
+        return GiveBack(ends_turn=facts.may_be_overtaken)
     if facts.held_s < HOLD_S_MAX or facts.expects_lent_slot:
         return Keep.HOLD
     return GiveBack()

@@ -10,6 +10,7 @@
 --
 -- USES     share_ranges allow_when_full
 local IN_TURN = 0
+local PAGE_MAX = 100
 
 -- Returns the beginning of the entries of a name whose first offset is `first`.
 local function build_entry_prefix(name, first)
@@ -65,16 +66,22 @@ local function has_failed(range, now)
   return string.sub(range.owner, 1, 1) == DEAD
 end
 
--- Gives the first job of an entry its own entry. If that job is finished, drops all finished ones after it, too.
-local function split_entry(lines, line, entry)
+-- Gives the first `count` jobs of an entry their own entries. Finished jobs at its start are dropped.
+local function split_entry(lines, line, entry, count)
   local keys = lines.keys
   local first, last, due_ms = read_entry(entry)
-  local rest_first = math.max(first + 1, lines.log_start)
-  if not find_range(lines, first) then rest_first = first_in_flight(keys.held, rest_first) or last end
-  rest_first = math.min(rest_first, last)
+  local rest_first = first + count
+  if not find_range(lines, first) then
+    count = 1
+    rest_first = first_in_flight(keys.held, math.max(first + 1, lines.log_start)) or last
+  end
+  local scores_and_entries = {'0', build_entry(line, math.min(rest_first, last), last, due_ms)}
+  for offset = first, math.min(first + count, last) - 1 do
+    table.insert(scores_and_entries, '0')
+    table.insert(scores_and_entries, build_entry(line, offset, offset, due_ms))
+  end
   allow_when_full(keys.shares)
-  local rest = build_entry(line, rest_first, last, due_ms)
-  redis.call('ZADD', keys.parked, 0, build_entry(line, first, first, due_ms), 0, rest)
+  redis.call('ZADD', keys.parked, unpack(scores_and_entries))
   redis.call('ZREM', keys.parked, entry)
 end
 
@@ -95,18 +102,18 @@ end
 -- if it is parked in this line.
 local function find_front(lines, line, size)
   local front = {}
-  local page_size = math.min(size + 2, RANGES_MAX) -- with one that has left, and one behind the front
   local after = line
   local line_end = '(' .. line .. '!'
   while lines.work_left > 0 do
+    local page_size = math.min(size - #front + 2, PAGE_MAX) -- with one that has left, and one behind the front
     local entries = redis.call('ZRANGE', lines.keys.parked, '(' .. after, line_end, 'BYLEX', 'LIMIT', 0, page_size)
     local has_ended = #entries < page_size
-    lines.work_left = lines.work_left - #entries
     for _, entry in ipairs(entries) do
       local first, last = read_entry(entry)
+      lines.work_left = lines.work_left - 1
       if #front == size and first > front[size].offset then return front, true end
       if first < last then
-        split_entry(lines, line, entry)
+        split_entry(lines, line, entry, page_size)
         after = build_entry_prefix(line, first)
         has_ended = false
         break

@@ -241,6 +241,81 @@ async def test_an_awaited_job_behind_an_older_one_of_its_key_gets_a_lent_slot(va
         await until(lambda: len(ledger.ended) == 2, timeout_s=10)
 
 
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("is_unique", [False, True])
+async def test_an_awaited_job_overtakes_one_that_would_take_the_last_permit(valkey: Server, is_unique: bool) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("work", concurrency=2, max_running_per_key=2)
+    ended = []
+
+    @queue.function(key="{customer}", result=True)
+    async def chart(customer: str) -> None: ...
+
+    @queue.function(key="{customer}")
+    async def report(customer: str) -> None:
+        sent = await chart.options(unique=customer if is_unique else None).send(customer)
+        await sent.result(timeout_s=60)
+        ended.append(customer)
+
+    async with app:
+        await asyncio.gather(*map(report.send, "abab"))
+        await until(lambda: ended, timeout_s=10)
+
+
+@pytest.mark.virtual_time
+async def test_jobs_of_keys_that_nobody_awaits_get_no_lent_slot(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("work", concurrency=2)
+    steps = []
+
+    @queue.function(key="{key}", max_running_per_key=1)
+    async def step(key: int) -> None:
+        steps.append(key)
+
+    @queue.function
+    async def parent() -> None:
+        sent = await step.options(result=True).send(30)
+        await sent.result(timeout_s=60)
+
+    async with app:
+        await asyncio.gather(parent.send(), parent.send(), *map(step.send, range(40)))
+        await until(lambda: len(steps) == 42, timeout_s=10)
+    assert steps[:2] == [30, 30]
+
+
+def create_shop(url: str, booked: list[int], *, has_mail: bool = True) -> tuple[RedBroker, Any, Any]:
+    """Return an app whose functions share the limit of a key, and these. Its mail server is down."""
+    app = RedBroker(url)
+    queue = app.queue("shop", max_running_per_key=1, retry=Retry(outage_on=(ConnectionError,)), drain_s=0)
+
+    @queue.function(key="ann")
+    async def book(number: int, seconds: float = 0) -> None:
+        await asyncio.sleep(seconds)
+        booked.append(number)
+
+    async def mail() -> None:
+        raise ConnectionError
+
+    return app, book, queue.function(key="ann")(mail) if has_mail else None
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("has_mail", [True, False])
+async def test_a_function_that_has_an_outage_or_is_removed_holds_up_no_other(valkey: Server, has_mail: bool) -> None:
+    booked = list[int]()
+    app, book, mail = create_shop(valkey.url, booked)
+    async with app:
+        await book.send(0, seconds=3)
+        for number in range(1, 20):
+            await mail.send()
+            await book.send(number)
+        await asyncio.sleep(1)
+    app, _, _ = create_shop(valkey.url, booked, has_mail=has_mail)
+    async with app:
+        await until(lambda: len(booked) == 20, timeout_s=6)
+    assert booked == list(range(20))
+
+
 @pytest.mark.long
 async def test_a_job_of_a_busy_key_costs_few_calls_however_many_processes_are_idle(valkey: Server) -> None:
     ledger = Ledger()

@@ -6,7 +6,8 @@ from redbroker.app.jobs.starting.start_rule import Facts, GiveBack, Keep, Slot, 
 
 BOTH = (False, True)
 ALL_FACTS = [
-    Facts(*values) for values in product(Slot, (0, 0.9, 1.1), BOTH, BOTH, (None, 0, 50), (None, "f"), BOTH, BOTH, BOTH)
+    Facts(*values)
+    for values in product(Slot, (0, 0.9, 1.1), BOTH, BOTH, (None, 0, 50), BOTH, (None, "f"), BOTH, BOTH, BOTH)
 ]
 
 
@@ -32,6 +33,8 @@ def test_a_job_waits_in_redis_only_for_what_would_stop_it_in_any_process() -> No
     for facts in ALL_FACTS:
         decision = decide(facts)
         if isinstance(decision, GiveBack):
+            assert facts.may_be_overtaken or not decision.ends_turn, facts
+            decision = decision._replace(ends_turn=False)
             assert decision in (GiveBack(), GiveBack(delay_ms=facts.rest_ms), GiveBack(line=facts.full_line)), facts
 
 
