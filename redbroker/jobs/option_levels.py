@@ -67,7 +67,7 @@ def check_level(**options: Any) -> Level:
     if timeout_s and soft_timeout_s and timeout_s <= soft_timeout_s:
         raise ValueError(
             f"soft_timeout_s ({soft_timeout_s:g}) leaves no time to clean up before timeout_s ({timeout_s:g}). Fix:"
-            " make timeout_s longer. Both count from the start of the attempt."
+            " make timeout_s longer. It includes soft_timeout_s."
         )
     own_process = level.get("own_process", False)
     if not isinstance(own_process, bool):

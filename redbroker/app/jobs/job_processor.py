@@ -379,7 +379,9 @@ class JobProcessor:
         is_cancelled = attempt is not None and await attempt.store_returned()
         if is_cancelled:
             return None
-        return GiveBack(self._outages.add_resting(job, callee.name, delay_s), ends_turn=True)
+        delay_ms = self._outages.add_resting(job, callee.name, delay_s)
+        # Without a probe, only the next job of its key may be able to show that this one is at fault.
+        return GiveBack(delay_ms, ends_turn=not self._outages.is_away(callee.name))
 
     def _create_attempt(self, job: LockedJob) -> Attempt:
         """Return the object that stores the state of a job with `result=`, for as long as this process has its lock."""

@@ -85,9 +85,10 @@ local joined_offsets = {} -- by line, of the jobs that join in this call without
 local function is_in_front(job)
   if not fronts[job.line] then
     local front, has_more = find_front(lines, job.line, job.size)
-    front.is_unknown = has_more and #front < job.size
+    front.is_closed = has_more and #front < job.size -- the call has no time left for it
     fronts[job.line] = front
   end
+  if fronts[job.line].is_closed then return false end
   local is_ahead = {}
   local ahead_count = 0
   for _, other in ipairs(fronts[job.line]) do
@@ -99,7 +100,8 @@ local function is_in_front(job)
     if ahead_count >= job.size then break end
     if not is_ahead[offset] then ahead_count = ahead_count + 1 end
   end
-  return ahead_count < job.size and not fronts[job.line].is_unknown
+  fronts[job.line].is_closed = ahead_count >= job.size -- also for all later jobs
+  return ahead_count < job.size
 end
 
 -- 1. Move the mark as far as all jobs are known.

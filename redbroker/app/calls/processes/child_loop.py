@@ -66,7 +66,8 @@ def serve(
 
 def _respond(calls: socket.socket, kind: str, value: Any, *, is_last: bool) -> None:
     """Send the app what a call has returned or raised. With `is_last`, the app must end this child."""
-    send(calls, kind, value, is_last)
+    with contextlib.suppress(ConnectionError):  # the app was killed, which the next read shows
+        send(calls, kind, value, is_last)
 
 
 def _run_calls(functions: Mapping[int, Callable[..., Any]], calls: socket.socket) -> None:

@@ -65,6 +65,10 @@ class JobOutages:
         """Whether it makes sense to lock jobs."""
         return not self._away or len(self._away) < self._function_count
 
+    def is_away(self, function: str) -> bool:
+        """Return whether a probe has confirmed the outage of a function, so that no job of it is to blame."""
+        return function in self._away
+
     def admit(self, job: LockedJob, function: str, *, has_room: bool, slot_count: int) -> int | None:
         """Return None if a job of a function in `paces` may start, and otherwise for how many ms it rests."""
         pace = self.paces[function]

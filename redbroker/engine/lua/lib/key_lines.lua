@@ -23,8 +23,8 @@ end
 
 -- Returns the first offset, the last offset and the due time of an entry.
 local function read_entry(entry)
-  local first, last, due_ms = string.match(entry, ' (%d+) (%d+) (%d+)$')
-  return tonumber(first), tonumber(last), tonumber(due_ms)
+  local first, last, due_ms = string.match(entry, '^%S* (%d+) (%d+) (%d+)$')
+  return first + 0, last + 0, due_ms + 0
 end
 
 -- Returns the state of a call, which collects its changes. `keys` has shares, held, due and parked.
@@ -86,8 +86,7 @@ local function split_entry(lines, line, entry, count)
 end
 
 -- Adds the job of an entry to a front, or drops the entry if it does not count. A job can have several entries.
-local function add_to_front(lines, front, entry)
-  local offset, _, due_ms = read_entry(entry)
+local function add_to_front(lines, front, entry, offset, due_ms)
   local range = not (due_ms == IN_TURN and lines.has_left[offset]) and find_range(lines, offset)
   local is_parked = range and range.owner == FREE and range.due_ms == due_ms and due_ms > lines.now
   if not is_parked and (not range or lines.has_left[offset] or has_failed(range, lines.now)) then
@@ -109,7 +108,7 @@ local function find_front(lines, line, size)
     local entries = redis.call('ZRANGE', lines.keys.parked, '(' .. after, line_end, 'BYLEX', 'LIMIT', 0, page_size)
     local has_ended = #entries < page_size
     for _, entry in ipairs(entries) do
-      local first, last = read_entry(entry)
+      local first, last, due_ms = read_entry(entry)
       lines.work_left = lines.work_left - 1
       if #front == size and first > front[size].offset then return front, true end
       if first < last then
@@ -118,7 +117,7 @@ local function find_front(lines, line, size)
         has_ended = false
         break
       end
-      add_to_front(lines, front, entry)
+      add_to_front(lines, front, entry, first, due_ms)
       after = entry
     end
     if has_ended then return front, false end

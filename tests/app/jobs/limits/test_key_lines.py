@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from redbroker import Job, RedBroker, Retry
+from redbroker.app.calls.probes import Finding, Probes
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.requests.queue_permissions import CALL_PERMISSIONS
 from redbroker.jobs.redis_store import RedisStore
@@ -34,10 +35,10 @@ class Ledger:
         self.attempts = set[int]()
         self.fails = lambda number: False
 
-    def create_app(self, url: str, of_function: Any = (), **of_queue: Any) -> RedBroker:
+    def create_app(self, url: str, of_function: Any = (), per_key: int = 1, **of_queue: Any) -> RedBroker:
         app = RedBroker(url)
 
-        @app.queue("ledger", **of_queue).function(key="{account}", max_running_per_key=1, **dict(of_function))
+        @app.queue("ledger", **of_queue).function(key="{account}", max_running_per_key=per_key, **dict(of_function))
         async def book(job: Job, account: int, number: int, seconds: float) -> None:
             if number not in self.started[account]:
                 self.started[account].append(number)
@@ -176,6 +177,38 @@ async def test_jobs_that_have_waited_for_an_outage_start_in_order(valkey: Server
 
 
 @pytest.mark.virtual_time
+async def test_a_job_keeps_its_turn_in_an_outage_that_a_probe_confirms(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def examine(*_: Any, **__: Any) -> Finding:
+        return Finding.AWAY
+
+    monkeypatch.setattr(Probes, "examine", examine)
+    ledger = Ledger()
+    ledger.fails = lambda number: True
+    async with ledger.create_app(valkey.url), ledger.create_app(valkey.url):
+        await ledger.send([1] * 10)
+        await asyncio.sleep(5)
+        assert ledger.started[1] == [0]
+        ledger.fails = lambda number: False
+        await ledger.check()
+    assert ledger.ended == ledger.sent[1]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("per_key", [3, 120])
+async def test_with_a_higher_limit_the_oldest_jobs_run(valkey: Server, per_key: int) -> None:
+    ledger = Ledger()
+    first, second = (ledger.create_app(valkey.url, per_key=per_key, concurrency=per_key - 1) for _ in range(2))
+    async with first, second:
+        await ledger.send([1] * 3 * per_key, seconds=10)
+        await asyncio.sleep(8)
+        for round_number in (1, 2, 3):
+            assert sorted(ledger.started[1]) == list(range(round_number * per_key))
+            await asyncio.sleep(10)
+
+
+@pytest.mark.virtual_time
 async def test_one_job_with_the_error_of_an_outage_does_not_hold_up_its_key(valkey: Server) -> None:
     ledger = Ledger()
     ledger.fails = lambda number: number == 0
@@ -263,7 +296,7 @@ async def test_an_awaited_job_overtakes_one_that_would_take_the_last_permit(valk
 
 
 @pytest.mark.virtual_time
-async def test_jobs_of_keys_that_nobody_awaits_get_no_lent_slot(valkey: Server) -> None:
+async def test_jobs_of_keys_that_no_job_awaits_get_no_lent_slot(valkey: Server) -> None:
     app = RedBroker(valkey.url)
     queue = app.queue("work", concurrency=2)
     steps = []
