@@ -23,7 +23,7 @@ from redbroker.engine.log.log import Read
 from redbroker.engine.shares.delayed import NEXT_BYTES, DelayedRecord, RecordLocation, make_lookup_key, new_id
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.batches import decode_job_batches
-from redbroker.jobs.expiry import read_expiry_ms
+from redbroker.jobs.expiry import has_movable_expiry, read_expiry_ms
 from redbroker.jobs.origin import Origin, encode_no_result
 from redbroker.jobs.records import (
     GENERATED_ID,
@@ -54,6 +54,7 @@ RECORD_NAME = re.compile(r"(.+):(\d{1,9}):(\d{1,18})", re.ASCII)
 ANY_ID = ""
 """The id in the `RecordLocation` of a job that is named by its record."""
 CHUNK_SIZE = 200
+KNOWN_EXPIRIES_MAX = 10_000
 CLIENT_BYTES_MAX = 300_000
 """The batches of the SDK are smaller, unless they have one large job."""
 
@@ -232,16 +233,37 @@ class QueueChanges:
         """Cancel a job with a unique key if it has not started in time. Return whether its key may be free now."""
         delayed = self._engine.delayed
         topic, partition, job_id, _, unique = location
-        job = await self._load_unfinished(location)
+        expiry_ms = delayed.known_expiries.get((topic.hex, job_id), 0)
+        if expiry_ms == math.inf:
+            return False
+        now_ms = await delayed.now_ms(topic)
+        if now_ms <= expiry_ms or (expiry_ms and await delayed.has_begun(location, self._queue)):
+            return False
+        try:
+            job = await self._load_unfinished(location)
+        except KafkaError:  # as from a bucket that is away. The job keeps its key
+            return False
         if job is None:
             return True
-        expiry_ms = read_expiry_ms(job.record.headers, job.record.timestamp_ms)
-        if expiry_ms == math.inf or await delayed.now_ms(topic) <= expiry_ms:
-            return False
-        if await delayed.has_begun(location, self._queue):
+        if now_ms <= await self._remember_expiry(location, job) or await delayed.has_begun(location, self._queue):
             return False
         await self._cancel_unstarted(topic, partition, unique, job_id)
         return True
+
+    async def _remember_expiry(self, location: RecordLocation, job: FoundJob) -> float:
+        """Return when a job expires, in ms, and keep that, so that not each of its duplicates loads the record."""
+        delayed = self._engine.delayed
+        record = job.record
+        expiry_ms = read_expiry_ms(record.headers, record.timestamp_ms)
+        held_ms = 0.0
+        if job.batch and has_movable_expiry(record.headers):
+            now_ms = await delayed.now_ms(location.topic)
+            due_ms = await delayed.load_due_ms(location) or now_ms
+            held_ms = max(0, min(due_ms, now_ms) - record.timestamp_ms)
+        if len(delayed.known_expiries) >= KNOWN_EXPIRIES_MAX:
+            delayed.known_expiries.clear()
+        delayed.known_expiries[location.topic.hex, location.id] = expiry_ms + held_ms
+        return expiry_ms + held_ms
 
     async def can_start(self, location: RecordLocation, *, has_begun: bool) -> bool:
         """Return whether a job is in its queue, and has not expired. One that `has_begun` never expires."""

@@ -2,6 +2,9 @@
 
 The header has a time in ms since 1970. All jobs of a schedule have the same headers, so there it is `+` and a duration
 in ms. That counts from the timestamp of the record, which is the scheduled time.
+
+A time with a leading zero is movable: it comes from a duration, and `lua/lib/delayed.lua` adds for how long the job has
+waited for the earlier one with its unique key.
 """
 
 from __future__ import annotations
@@ -28,8 +31,10 @@ class Expiry(NamedTuple):
     at_ms: int = 0
     after_ms: int = 0
 
-    def build_job_header(self, due_ms: int) -> tuple[str, str]:
-        """Return the header for a job that can start at `due_ms`."""
+    def build_job_header(self, due_ms: int, *, may_follow: bool) -> tuple[str, str]:
+        """Return the header for a job that can start at `due_ms`, or that `may_follow` another one later."""
+        if may_follow and self.after_ms:
+            return EXPIRES_HEADER, f"0{due_ms + self.after_ms}"
         return EXPIRES_HEADER, str(self.at_ms or due_ms + self.after_ms)
 
     def build_undated_header(self) -> tuple[str, str]:
@@ -62,6 +67,12 @@ def can_expire(batch: bytes) -> bool:
     if EXPIRES_HEADER.encode() not in batch:  # much faster than decoding
         return False
     return EXPIRES_HEADER in dict(next(iter_records(batch)).headers)
+
+
+def has_movable_expiry(headers: Headers) -> bool:
+    """Return whether a job expires later if it is held behind the earlier one with its unique key."""
+    value = dict(headers).get(EXPIRES_HEADER) or b""
+    return value[:1] == b"0"
 
 
 def read_expiry_ms(headers: Headers, timestamp_ms: int) -> float:

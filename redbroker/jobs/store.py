@@ -251,6 +251,7 @@ class Calls(Protocol):
         """Mark a job with a unique key as begun, so that its key cannot cancel it. Return False if it was cancelled.
 
         With `until_start`, this waits for replicas: if a failover lost the mark, the job's successor would be dropped.
+        With an empty `unique`, the job does not run, and an earlier run of it has not counted.
         """
 
     async def release_awaited(self, topic: Topic, offset: Offset, unique: BoundedString, id: Id) -> None:
@@ -417,7 +418,7 @@ class Calls(Protocol):
         If a closed set has the same `creator`, or a running one the same `unique`, return its id instead.
 
         A finished set also keeps `unique` while its final job waits or runs, unless the new set `follows` it. That is
-        the id of the set whose final job is the caller, or empty. With None, as from 0.10, it follows any finished set.
+        the id of the set whose final job is or has sent the caller, or empty. None, as from 0.10, follows any set.
         """
 
     async def add_members(

@@ -12,7 +12,10 @@ from prometheus_client import CollectorRegistry
 
 from redbroker import Job, JobError, RedBroker, Retry
 from redbroker.app.jobs.endings import JobEndings
+from redbroker.app.jobs.executor import JobExecutor
+from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.jobs.activity import load_function_stats
+from redbroker.jobs.changes import QueueChanges
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -220,3 +223,57 @@ async def test_a_function_and_a_schedule_need_a_duration() -> None:
     async with queue.app.test():
         with pytest.raises(ValueError, match="pass a duration"):
             await queue.send(b"", every="1h", unique="a", expires=LONG_AGO)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("is_back_in_time", [False, True])
+async def test_a_job_that_is_locked_after_an_outage_keeps_its_key_only_if_it_runs(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, is_back_in_time: bool
+) -> None:
+    app = RedBroker(valkey.url)
+    started = []
+    are_new = []
+    run_job = JobExecutor.run_job
+
+    @app.queue("work").function(retry=Retry(outage_on=(ConnectionError,)))
+    async def work(name: str) -> None:
+        started.append(name)
+        if is_back_in_time and len(started) == 2:
+            await asyncio.sleep(30)
+            are_new.append((await work.options(unique="a").send("new")).is_new)
+        elif name == "old":
+            raise ConnectionError
+
+    async def send_and_run(executor: JobExecutor, job: Any) -> None:
+        if executor._processor.has_expired(job):
+            are_new.append((await work.options(unique="a").send("new")).is_new)
+        await run_job(executor, job)
+
+    monkeypatch.setattr(JobExecutor, "run_job", send_and_run)
+    async with app:
+        await work.options(unique="a", expires="20s").send("old")
+        await asyncio.sleep(60)
+    assert are_new == [not is_back_in_time]
+    assert started[-1] == ("old" if is_back_in_time else "new")
+
+
+@pytest.mark.parametrize("expires", [None, "1h", LONG_AGO])
+async def test_duplicates_load_the_owner_once_and_survive_a_failed_read(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, expires: Any
+) -> None:
+    queue = RedBroker(valkey.url).queue("work")
+    load = QueueChanges._load_unfinished
+    loads = []
+
+    async def fail_once(*args: Any) -> Any:
+        loads.append(args)
+        if len(loads) == 1:
+            raise KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR, "as planned")
+        return await load(*args)
+
+    monkeypatch.setattr(QueueChanges, "_load_unfinished", fail_once)
+    async with queue.app.sending():
+        await queue.send(b"", unique="a", expires=expires)
+        are_new = [(await queue.send(b"", unique="a")).is_new for _ in range(5)]
+    assert are_new == [False, expires is LONG_AGO, False, False, False]
+    assert len(loads) == 2 + sum(are_new)

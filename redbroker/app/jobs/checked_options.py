@@ -7,7 +7,9 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
+from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.base.durations import Duration, to_ms
+from redbroker.base.late_module import LateModule
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.jobs.batches import HEADERS_MAX
@@ -22,6 +24,7 @@ from redbroker.jobs.option_levels import (
 )
 from redbroker.jobs.option_rules import check_unique, check_unique_until, find_unique_key_error, find_worker_error
 from redbroker.jobs.records import (
+    AFTER_SET_HEADER,
     GENERATED_ID,
     ID_HEADER,
     RESERVED_HEADERS,
@@ -33,8 +36,11 @@ from redbroker.jobs.timetable import list_timetable_warnings
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
+    from redbroker.app.jobs.unique import set_creators
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.jobs.records import Priority, UniqueUntil
+else:
+    set_creators = LateModule("redbroker.app.jobs.unique.set_creators")
 
 
 class NotDatetimeError(ValueError, AttributeError):
@@ -120,13 +126,19 @@ def check_job_options(
     return CheckedOptions(topic, key, user_headers, start, unique or "", keep_ms, expiry, time_limits)
 
 
-def build_time_headers(options: CheckedOptions, now_ms: int) -> list[tuple[str, str]]:
+def build_time_headers(options: CheckedOptions, now_ms: int, unique_until: UniqueUntil) -> list[tuple[str, str]]:
     """Return the headers with the times of a job that is sent at `now_ms`."""
     headers = [(SENT_HEADER, str(now_ms))]
     if options.expiry is not None:
         due_ms = options.start.compute_due_ms(now_ms) or now_ms
-        headers.append(options.expiry.build_job_header(due_ms))
+        headers.append(options.expiry.build_job_header(due_ms, may_follow=unique_until == "start"))
     return headers
+
+
+def build_after_set_headers() -> list[tuple[str, str]]:
+    """Return the headers that let a job of the caller take the unique key of the finishing set, as the caller can."""
+    set_id = "" if CURRENT_CALL.get() is None else set_creators.find_finishing_set()
+    return [(AFTER_SET_HEADER, set_id)] if set_id else []
 
 
 def check_waiting_job(record: EncodedRecord | ProducerRecord, unique: str, *, through_worker: bool = False) -> None:

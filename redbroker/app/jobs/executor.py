@@ -81,6 +81,7 @@ class JobExecutor:
         try:
             has_expired = EXPIRES_HEADER in header_names and self._processor.has_expired(job)
             if has_expired:
+                await job.confirm_lock()  # another process may have started it in time
                 if self._limiter is not None:
                     self._limiter.note_dropped(job)
             elif self._limiter is not None:
@@ -93,13 +94,16 @@ class JobExecutor:
                 START_PERMIT.set(permit)
                 process = partial(process, start_by_s=permit.start_by_s)
             # Only a job with a `unique` key can be cancelled here, and that key is in a header.
-            if UNIQUE_HEADER in header_names and not await self._begin_unique(job, has_expired=has_expired):
+            if UNIQUE_HEADER in header_names and not await self._begin_unique(job, is_idle=has_expired):
                 await self._processor.endings.end(record, "cancelled")
                 job.finish()
             elif has_expired:
                 await self._processor.expire(job)
             else:
                 give_back = await self._chain.run_attempt(process, job, record, job.attempt)
+                is_unstarted = give_back is not None and job.attempt == 1 and job.is_locked
+                if is_unstarted and UNIQUE_HEADER in header_names and EXPIRES_HEADER in header_names:
+                    await self._begin_unique(job, is_idle=True)
         except asyncio.CancelledError:
             give_back = GiveBack()
         except KafkaError as error:
@@ -120,7 +124,7 @@ class JobExecutor:
                 permit.release()
             dispatcher.note_ended(job)
 
-    async def _begin_unique(self, job: LockedJob, *, has_expired: bool) -> bool:
+    async def _begin_unique(self, job: LockedJob, *, is_idle: bool) -> bool:
         """Mark a job with a `unique` key as begun in Redis, so that `Queue.cancel` cannot cancel it any more.
 
         Returns False instead if it was cancelled before. If its topic was deleted, the job is abandoned and counts as
@@ -129,8 +133,8 @@ class JobExecutor:
         record = job.record
         topic, partition = job.partition.share.topic_partition
         job_id = read_job_id(record)[:UNIQUE_KEY_BYTES_MAX]
-        # Without its key, an expired job is not marked. So a new job can replace it until it is acknowledged.
-        unique = "" if has_expired else read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
+        # Without its key, a job counts as not begun. So once it has expired, a new job can replace it, even if locked.
+        unique = "" if is_idle else read_unique_key(record)[:UNIQUE_KEY_BYTES_MAX]
         until_start = UNTIL_START in record.headers
         release_follower_when_awaited(self._store, self._queue_name, job)
 

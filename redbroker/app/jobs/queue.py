@@ -27,6 +27,7 @@ from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.blocking_queue import BlockingQueue
 from redbroker.app.jobs.checked_options import (
     CheckedOptions,
+    build_after_set_headers,
     build_time_headers,
     check_job_options,
     check_waiting_job,
@@ -332,8 +333,8 @@ class Queue(Generic[V]):
         - Any other job does not run. But with `result=`, its status is `waiting` for 30 days, unless you cancel it.
 
         If one job with a `unique` key has `result=`, give it to all with that key. The headers `job-id`, `job-result`,
-        `job-unique`, `rb-unique-until`, `rb-sent`, `rb-expires`, `rb-time-limits` and `rb-job-set` are reserved: with
-        one of them, a warning is logged.
+        `job-unique`, `rb-unique-until`, `rb-sent`, `rb-expires`, `rb-time-limits`, `rb-job-set` and `rb-after-set` are
+        reserved: with one of them, a warning is logged.
         """
         key = key.encode() if isinstance(key, str) else key
         if key is None and self._uses_keys:
@@ -407,7 +408,8 @@ class Queue(Generic[V]):
             return SentJob(unique)
         if options.start.is_later or unique or result or options.expiry or self.sender.results:
             return await self._send_with_id(value, options, unique_until)
-        headers = join_headers(options, []) if has_limits else options.headers
+        job_headers = build_after_set_headers()
+        headers = join_headers(options, job_headers) if has_limits or job_headers else options.headers
         sent = await self._append_job(options.topic, value, options.key, headers)
         return SentJob(format_record_position(sent.topic, sent.partition, sent.offset))
 
@@ -420,10 +422,10 @@ class Queue(Generic[V]):
         topic, key, _, start, unique, keep_ms, expiry, _ = options
         buffer = self.sender.results
         job_id = new_id() if buffer is None else buffer.new_job_id()
-        job_headers = [(ID_HEADER, job_id)]
+        job_headers = [(ID_HEADER, job_id), *build_after_set_headers()]
         is_later = start.is_later
         if expiry is not None or is_later:
-            job_headers += build_time_headers(options, self.sender.clock.now_ms())
+            job_headers += build_time_headers(options, self.sender.clock.now_ms(), unique_until)
         origin = None
         if keep_ms:
             origin = self._build_origin(value, options)

@@ -10,7 +10,12 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.app.jobs.checked_options import build_time_headers, check_job_options, join_headers
+from redbroker.app.jobs.checked_options import (
+    build_after_set_headers,
+    build_time_headers,
+    check_job_options,
+    join_headers,
+)
 from redbroker.app.jobs.plain import build_unsupported_error
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.job_rows import build_origin, get_unique_key, load_job_state, needs_sending, store_duplicate
@@ -112,7 +117,7 @@ def make_job_event(
         soft_timeout_s=soft_timeout_s,
     )
     now_ms = queue.sender.clock.now_ms()
-    job_headers = [(ID_HEADER, job_id), *build_time_headers(options, now_ms)]
+    job_headers = [(ID_HEADER, job_id), *build_time_headers(options, now_ms, unique_until), *build_after_set_headers()]
     if options.keep_ms:
         job_headers.append((RESULT_HEADER, str(options.keep_ms)))
     if options.unique:

@@ -5,6 +5,9 @@
 -- `unique` also has the ids of such records, with "begun <offset>" or "cancelled <offset>". They are deleted as
 -- unique keys are, when the record is finished. If `unique_key` is "=<key>", only the record with this key is noted.
 --
+-- With "=" alone, the member does not run the record. A mark from a run that has not counted, as in an outage, becomes
+-- "begun <offset> idle": the record can be cancelled again, even while it is locked.
+--
 -- KEYS     unique
 -- ARGV     id offset unique_key
 -- RETURNS  cancelled
@@ -15,7 +18,9 @@ if state and string.match(state, '^cancelled') then
   write_for_wait(unique) -- the member skips the record only when the replicas have its cancellation
   return 1
 end
-if unique_key ~= '' and key_owner ~= id .. ' ' .. offset then return 0 end
+local mark = 'begun ' .. offset
+local is_marked = state == mark or state == mark .. ' idle'
+if unique_key ~= '' and key_owner ~= id .. ' ' .. offset and not is_marked then return 0 end
 allow_when_full(unique) -- finished records leave Redis
-redis.call('HSET', unique, id, 'begun ' .. offset)
+redis.call('HSET', unique, id, unique_key == '=' and mark .. ' idle' or mark)
 return 0

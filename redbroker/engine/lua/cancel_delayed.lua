@@ -43,7 +43,8 @@ local function is_too_late()
   if not stored_range then return true end
   local _, last, _, due_ms, owner = read_range(stored_range)
   if last < tonumber(offset) or string.sub(owner, 1, 1) == DEAD then return true end
-  return owner ~= FREE and due_ms > clock() and redis.call('HEXISTS', unique, record_id) == 1
+  local mark = redis.call('HGET', unique, record_id)
+  return owner ~= FREE and due_ms > clock() and mark and not string.find(mark, ' idle$')
 end
 
 local batch = redis.call('HGET', delayed_batches, record_id) or ''

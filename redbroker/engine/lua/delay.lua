@@ -45,7 +45,7 @@ end
 -- a dead letter can be sent again with its id.
 local function takes_over(id, other_id, offset)
   if id == other_id or not string.find(until_start, id, 1, true) then return false end
-  return redis.call('HGET', unique, other_id) == 'begun ' .. offset
+  return string.match(redis.call('HGET', unique, other_id) or '', '^begun (%d+)') == offset
 end
 
 -- Appends two values to a list.

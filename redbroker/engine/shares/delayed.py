@@ -151,6 +151,8 @@ class Delayed:
         self._calls = JoinedCalls(shares.storage)
         self._write = shares.write
         self._prefix = shares.prefix
+        self.known_expiries: dict[tuple[bytes, str], float] = {}
+        """By topic id and record id, a time in ms before which the owner of a unique key does not expire."""
 
     async def add(
         self,
@@ -268,6 +270,12 @@ class Delayed:
         key = self._partition_keys(location.topic, location.partition).delayed_batches
         batch: bytes | None = await self._storage.call(key, "HGET", key, location.id)
         return count_reply(batch)
+
+    async def load_due_ms(self, location: RecordLocation) -> float | None:
+        """Return when a waiting record is due, or when it is checked next if it is a follower; else None."""
+        key = self._partition_keys(location.topic, location.partition).delayed
+        score = await self._storage.call(key, "ZSCORE", key, location.id + location.unique)
+        return None if score is None else float(score)
 
     async def begin(
         self, topic: Topic, partition: int, offset: int, id: str, unique: str | None = None, *, durable: bool = False

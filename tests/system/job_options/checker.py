@@ -65,6 +65,15 @@ def list_rivals(history: History, job: Send) -> list[Send]:
     ]
 
 
+def find_hold_end_s(history: History, job: Send) -> float:
+    """Return when the jobs that a follower waits for have ended. Its `expires` counts from then."""
+    if job.options.get("unique_until") != "start":
+        return -math.inf
+    earlier_jobs = [rival for rival in list_rivals(history, job) if rival.began_s < job.began_s]
+    end_times_s = [find_ending(history, earlier)[1] for earlier in earlier_jobs if history.list_runs(earlier.id)]
+    return max(end_times_s, default=-math.inf)
+
+
 def list_running(runs: list[Run], time_s: float) -> list[Run]:
     return [run for run in runs if run.start_s <= time_s < run.end_s]
 
@@ -133,6 +142,7 @@ def check_start_times(history: History) -> Iterator[str]:
         if runs[0].start_s < find_due_s(history, job) - ROUNDING_S:
             yield f"{job.id} starts before it is due"
         due_s = runs[0].due_s if job.route == "final" else job.stored_s + job.options.get("delay", 0)
+        due_s = max(due_s, find_hold_end_s(history, job))
         if runs[0].start_s > due_s + job.options.get("expires", math.inf) + history.slack_s:
             yield f"{job.id} starts after it has expired"
         for cancel in history.list_actions("cancel", job.id):
@@ -224,6 +234,8 @@ def check_unique_keys(history: History) -> Iterator[str]:
             if send.is_new is False:
                 # The expiry of a final job counts from the end of its members, and its set holds the key until then.
                 is_known = not was_redriven(history, rival) and (rival.route != "final" or history.list_runs(rival.id))
+                if not history.list_runs(rival.id) and find_ending(history, rival)[0] == "expired":
+                    release_s = max(release_s, find_hold_end_s(history, rival) + rival.options["expires"])
                 if rival.id == send.id and is_known and send.began_s > release_s + history.slack_s:
                     yield f"the send at {send.began_s:.3f} is dropped, although {rival.id} has freed its key"
                 continue

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol
 
-from redbroker.app.jobs.checked_options import CheckedOptions, check_waiting_job, join_headers
+from redbroker.app.jobs.checked_options import CheckedOptions, build_after_set_headers, check_waiting_job, join_headers
 from redbroker.app.jobs.values.tagged_json import RefusedValue, TagWriter
 from redbroker.app.jobs.waiting_jobs import build_job_batch
 from redbroker.engine.shares.job_sets import SetMember
@@ -55,6 +55,7 @@ class NewSetJob(NamedTuple):
             (ID_HEADER, set_id.compute_job_id(token)),
             (RESULT_HEADER, str(self.keep_ms)),
             set_id.build_header(token),
+            *build_after_set_headers(),
         ]
         if options.start.is_later:
             job_headers.append((SENT_HEADER, str(self.sender.clock.now_ms())))

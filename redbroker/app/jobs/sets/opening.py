@@ -9,11 +9,11 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 
 from redbroker.app.jobs.sets.additions import CreatorAdditions
-from redbroker.app.jobs.sets.creators import find_finishing_set, name_next_set
 from redbroker.app.jobs.sets.job_set import BlockingJobSet, JobSet
 from redbroker.app.jobs.sets.members import send_unsent_members
 from redbroker.app.jobs.sets.set_store import SetStore
 from redbroker.app.jobs.stores import has_only_kafka_apis
+from redbroker.app.jobs.unique.set_creators import find_finishing_set, name_next_set
 from redbroker.app.sending.handler_call import runs_in_app_loop
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
@@ -69,7 +69,7 @@ class OpenSet:
     async def _open(self, creator: str, finishing_id: str) -> JobSet:
         """Store the open set, or find the one that has this creator or unique key, and return its handle.
 
-        The caller is the final job of the set `finishing_id`, and may pass the key of that set on.
+        The caller is the final job of the set `finishing_id`, or comes from it. So it may take the key of that set.
         """
         sender = self._sender
         final = self._final

@@ -1,1 +1,1 @@
-"""What an app does for jobs with a `unique` key. Redis decides which of them are stored, and when they start."""
+"""What an app does against duplicate jobs and sets. Redis decides which of them are stored, and when they start."""

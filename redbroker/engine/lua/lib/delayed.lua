@@ -64,11 +64,69 @@ local function store_delayed(delayed, delayed_batches, id, unique_key, due_ms, b
   end
 end
 
--- Returns a batch with a number in the place of its leader epoch.
-local function with_number(batch, number)
+-- Returns a batch with a number of four bytes at a position, by default in the place of its leader epoch.
+local function with_number(batch, number, at)
+  at = at or NUMBER_AT
   local high, low = math.floor(number / 65536), number % 65536
   local bytes = string.char(math.floor(high / 256), high % 256, math.floor(low / 256), low % 256)
-  return string.sub(batch, 1, NUMBER_AT - 1) .. bytes .. string.sub(batch, NUMBER_AT + 4)
+  return string.sub(batch, 1, at - 1) .. bytes .. string.sub(batch, at + 4)
+end
+
+-- Returns a batch in which `new` replaces as many bytes after the first `before`, with the right checksum.
+-- A CRC changes by the CRC of the difference, so the bytes before the change cost nothing.
+local function replace_bytes(batch, before, new)
+  local CRC_AT = 18
+  local CRC32C_TERMS = {4, 5, 6, 7, 9, 10, 12, 13, 14, 18, 19, 21, 22, 23, 24, 26, 32}
+  local bits = {} -- the difference, and then the checksum. The lowest bit of a number comes first
+  local function flip(at, number)
+    for i = 0, 31 do
+      if math.floor(number / 2 ^ i) % 2 == 1 then bits[at + i] = not bits[at + i] end
+    end
+  end
+  for i = 1, #new do
+    flip(8 * i - 7, string.byte(batch, before + i))
+    flip(8 * i - 7, string.byte(new, i))
+  end
+  local bit_count = 8 * (#batch - before)
+  flip(bit_count + 1, struct.unpack('>I4', batch, CRC_AT))
+  for i = 1, bit_count do
+    for term = 1, bits[i] and #CRC32C_TERMS or 0 do
+      local at = i + CRC32C_TERMS[term]
+      bits[at] = not bits[at]
+    end
+  end
+  local crc = 0
+  for i = 32, 1, -1 do crc = 2 * crc + (bits[bit_count + i] and 1 or 0) end
+  return with_number(string.sub(batch, 1, before) .. new .. string.sub(batch, before + #new + 1), crc, CRC_AT)
+end
+
+-- Returns the batch of a job that is due at `due_ms` instead of at its timestamp, as a follower is. If its expiry is
+-- movable (jobs/expiry.py), that moves by as much. The record itself changes, so that readers of all versions see it.
+local function with_moved_expiry(batch, due_ms)
+  local CODEC_AT, TIMESTAMP_AT, RECORD_AT = 23, 28, 62
+  local HEADER, DIGITS = '\20rb-expires\28' .. '0', 13 -- the name and the value each follow their length
+  local SEND_MS = 50 -- a job that is less late has only been on its way
+  local held_ms = due_ms - struct.unpack('>i8', batch, TIMESTAMP_AT)
+  if held_ms < SEND_MS or string.byte(batch, CODEC_AT) % 8 ~= 0 then return batch end
+
+  -- Skip the length, the attributes, two deltas, the key and the value: these may contain the bytes of the header.
+  local position = RECORD_AT
+  for field = 1, 6 do
+    local zigzag = 0
+    for shift = 0, 9 do
+      local byte = string.byte(batch, position) or 0
+      position = position + 1
+      zigzag = zigzag + byte % 128 * 128 ^ shift
+      if byte < 128 then break end
+    end
+    if field >= 5 and zigzag % 2 == 0 then position = math.min(position + zigzag / 2, #batch) end
+  end
+  local TAIL_BYTES_MAX = 2048 -- bounds the work of `replace_bytes`. Only a few short headers follow
+  local _, before = string.find(batch, HEADER, math.max(position, #batch - TAIL_BYTES_MAX), true)
+  local old = before and string.match(string.sub(batch, before + 1, before + DIGITS), '^%d+$')
+  local new = old and string.format('%.0f', old + held_ms)
+  if not old or #old ~= DIGITS or #new ~= DIGITS then return batch end
+  return replace_bytes(batch, before, new)
 end
 
 -- Stores that the record at an offset is the predecessor of a key.
@@ -112,8 +170,10 @@ local function release_follower(delayed, unique, held, offset, now)
   local follower_id, stored_offset, stored_held = load_predecessor(unique, unique_key)
   if tonumber(stored_offset or -1) ~= offset or stored_held ~= held then return false end
   redis.call('HDEL', unique, key_field, ' before ' .. unique_key)
-  local follower = follower_id .. unique_key
-  if not redis.call('ZSCORE', delayed, follower) then return false end
+  local owner_id = string.sub(redis.call('HGET', unique, unique_key) or '', 1, ID)
+  local follower = owner_id .. unique_key
+  local due_ms = redis.call('ZSCORE', delayed, follower)
+  if not due_ms or (owner_id ~= follower_id and due_ms + 0 > now) then return false end -- it has a delay of its own
   redis.call('ZADD', delayed, string.format('%.0f', now), follower)
   return true
 end
@@ -138,6 +198,7 @@ local function take_due_records(delayed, delayed_batches, unique, held, log_star
     local is_postponed = unique_key ~= '' and postpone_follower(delayed, unique, held, log_start, id, unique_key, now)
     local batch = not is_postponed and redis.call('HGET', delayed_batches, id)
     if batch then
+      if unique_key ~= '' then batch = with_moved_expiry(batch, tonumber(due[i + 1])) end
       local number = struct.unpack('>i4', batch, NUMBER_AT)
       records[#records + 1] = {member = member, batch = batch, due_ms = tonumber(due[i + 1]), number = number, rank = i}
       bytes = bytes + #batch

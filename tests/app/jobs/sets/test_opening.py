@@ -113,3 +113,43 @@ async def test_a_final_job_opens_the_next_set_with_its_key(valkey: Server, kind:
     crawl = app.queue("pages").function(own_process=kind == "child")(crawl_async if kind == "async" else crawl_blocking)
     async with app:
         assert await (await open_set(crawl, 1)).final.result()
+
+
+@pytest.mark.parametrize("kind", ["async", "thread", "child", "member"])
+async def test_only_work_that_comes_from_the_final_job_opens_the_next_set(valkey: Server, kind: str) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("pages", drain_s=0)
+    opened = {}
+
+    @queue.function
+    async def rest() -> None:
+        pass
+
+    @queue.function
+    async def page(sender: str) -> None:
+        opened[sender] = (await open_set(rest)).is_new
+
+    @queue.function(result=True)
+    async def relay() -> None:
+        await until(lambda: "outside" in opened)
+        await page.send("final")
+        await until(lambda: "final" in opened)
+
+    async def finish_async() -> None:
+        if kind == "member":
+            async with rest.open_set() as other_set:
+                await other_set.add(relay)
+        else:
+            await relay.send()
+        await until(lambda: "final" in opened)
+
+    def finish_blocking() -> None:
+        relay.blocking.send().result()
+
+    function: Any = finish_blocking if kind in ("thread", "child") else finish_async
+    finish = queue.function(own_process=kind == "child")(function)
+    async with app:
+        first = await open_set(finish)
+        await page.send("outside")
+        await first.final.result()
+    assert opened == {"outside": False, "final": True}

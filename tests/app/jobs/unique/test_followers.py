@@ -2,12 +2,15 @@
 
 import asyncio
 import random
+from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 
 from redbroker import RedBroker, Retry
+from redbroker.engine.log.log import Read
 from redbroker.jobs.emptying import skip_waiting
+from redbroker.wire.records import build_batch, iter_records
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -217,3 +220,63 @@ async def test_a_follower_waits_for_an_outage_and_a_rate() -> None:
         is_away = False
         await t.advance("5m")
     assert started.index("follower") == len(started) - 1
+
+
+@pytest.mark.parametrize("case", ["duration", "datetime", "late after the wait"])
+async def test_a_duration_in_expires_counts_from_the_end_of_the_wait(case: str) -> None:
+    index = Index(rate="1/m" if case == "late after the wait" else None)
+    async with index.app.test() as t:
+        await index.update.send("failing")
+        await t.settle()
+        soon = datetime.fromtimestamp(index.queue.sender.clock.now_ms() / 1000 + 30, UTC)
+        follower = await index.update.options(expires=soon if case == "datetime" else "30s").send("follower")
+        await t.advance(100)
+        if case != "datetime":
+            assert not (await index.update.send("duplicate")).is_new
+        await t.advance("15m")
+        status = await follower.status()
+        assert status and status.state == ("succeeded" if case == "duration" else "expired")
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(("through_worker", "concurrency"), [(False, 1), (True, 4)])
+async def test_a_follower_with_a_moved_expiry_keeps_its_value_and_has_a_valid_checksum(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, through_worker: bool, concurrency: int
+) -> None:
+    if through_worker:
+        redirect(monkeypatch, valkey, kafka=None)
+    app = RedBroker(valkey.url)
+    queue = app.queue("index", expires="10s", keep="1h")
+    like_header = b"\x14rb-expires\x1c01800000000000" * 9
+    started = []
+
+    @queue.worker(concurrency=concurrency)
+    async def update(value: bytes) -> None:
+        started.append(value)
+        await asyncio.sleep(20 if value == b"first" else 0)
+
+    async with app:
+        await queue.send(b"first", **UNTIL_START)
+        await until(lambda: started)
+        await queue.send(like_header, key=like_header if through_worker else None, **UNTIL_START)
+        await asyncio.sleep(20)
+        await until(lambda: started == [b"first", like_header])
+        engine: Any = app.connection.engine
+        [result] = await engine.log.read([Read(engine.topics.get("index"), 0, 1, 1)], max_bytes=1)
+    batch = result.batches[0].batch
+    records = [record._replace(offset=0) for record in iter_records(batch)]
+    checksum_at = 17
+    assert batch[checksum_at:] == build_batch(records)[checksum_at:]
+
+
+async def test_a_follower_keeps_a_delay_of_its_own() -> None:
+    index = Index()
+    async with index.app.test() as t:
+        first = await index.update.send("failing")
+        await t.settle()
+        await index.update.options(delay="1m").send("follower")
+        await first.cancel()
+        await t.advance(50)
+        assert index.started == ["failing"]
+        await t.advance(20)
+        assert index.started == ["failing", "follower"]

@@ -1,4 +1,4 @@
-"""Names the creator of a job set, so that its retry finds the set that it has closed before."""
+"""Names the creator of a job set, so that its retry finds its set, and says which set the caller comes after."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from redbroker.app.retries import find_earlier_attempts, format_origin
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.resent_header import read_original_position
 from redbroker.base.types import ConsumerRecord
+from redbroker.jobs.records import AFTER_SET_HEADER, GENERATED_ID, find_header
 from redbroker.jobs.set_ids import FINAL, hash_to_id, read_set_header
 
 
@@ -36,14 +37,18 @@ def name_next_set(final_call: bytes) -> str:
 
 
 def find_finishing_set() -> str:
-    """Return the id of the set whose final job is the caller, or an empty string."""
+    """Return the id of the set whose final job is the caller or has led to it, or an empty string."""
     call = CURRENT_CALL.get()
     current = None if call is None else _find_record(call)
-    membership = None if current is None else read_set_header(current[0])
-    if membership is None:
+    if current is None or not current[0].headers:
         return ""
-    set_id, token = membership
-    return set_id.id if token == FINAL else ""
+    record = current[0]
+    if membership := read_set_header(record):
+        set_id, token = membership
+        if token == FINAL:
+            return set_id.id
+    inherited_id = (find_header(record, AFTER_SET_HEADER) or b"").decode(errors="replace")
+    return inherited_id if GENERATED_ID.fullmatch(inherited_id) else ""
 
 
 def _find_origin(record: ConsumerRecord, topic: str) -> bytes:
@@ -55,6 +60,6 @@ def _find_origin(record: ConsumerRecord, topic: str) -> bytes:
 def _find_record(call: HandlerCall) -> tuple[ConsumerRecord, str, str] | None:
     """Return the record, the topic and the group of a call. A child process has only the job and its log fields."""
     if isinstance(call, ChildCall):
-        group = log_fields()["group"]
+        group = log_fields().get("group", "")  # a task can send after its job has ended
         return call.context.record, group, group
     return get_current_record()
