@@ -564,7 +564,7 @@ class RedisStore(RedisSets):
         self,
         topic: Topic,
         number: int,
-        steps: Sequence[tuple[str, int, int, list[int]]],
+        steps: Sequence[tuple[str, int, int, list[int], list[int]]],
         member: str,
         lock_ms: int,
         lock_max: int,

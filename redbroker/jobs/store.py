@@ -34,7 +34,7 @@ SPAN_MS_MAX = 31 * 86_400_000
 LIMITED_FUNCTIONS_MAX = 200
 PERMITS_PER_CALL_MAX = 1_000
 PARKED_PER_CALL_MAX = 500
-LINES_PER_CALL_MAX = 200
+LINES_PER_CALL_MAX = 100
 LEFT_PER_LINE_MAX = 50
 HELD_KEYS_MAX = 2_000
 CHECKED_KEYS_MAX = 1_000
@@ -67,8 +67,8 @@ Line = Annotated[str, Field(pattern=LINE_PATTERN)]
 LinedJob = tuple[Offset, Line | Literal[""], LimitNumber]
 """The offset of a job, its line, and how many jobs of that line may run. That is 0 if the member has only read it."""
 LeftOffsets = Annotated[list[Offset], Field(max_length=LEFT_PER_LINE_MAX, fail_fast=True)]
-LineStep = tuple[Line, Annotated[int, Field(ge=1, le=LIMIT_MAX)], Count, LeftOffsets]
-"""A line, how many of its jobs may run, how many to wake at most, and the jobs whose run has ended."""
+LineStep = tuple[Line, Annotated[int, Field(ge=1, le=LIMIT_MAX)], Count, LeftOffsets, LeftOffsets]
+"""A line, how many of its jobs may run, how many to wake at most, the jobs that leave it, and those that move to it."""
 KeyIndexes = Annotated[list[Count], Field(max_length=2)]
 HeldLimit = tuple[Word, LimitNumber, Annotated[int, Field(ge=0, le=SPAN_MS_MAX)], LimitNumber, Count]
 """The name of a function, the fields of its `Limit`, and how many jobs the member runs under it."""

@@ -224,8 +224,8 @@ class Dispatcher:
         rest_ms = self._outages.admit(job, function, has_room=has_room, slot_count=self.concurrency)
         if rest_ms is not None and self._limiter is not None:
             self._limiter.note_dropped(job)
-            is_shared = self._limiter.is_in_shared_line(job)
-            facts = facts._replace(may_be_overtaken=is_shared and not self._outages.is_away(function))
+            if not self._outages.is_away(function):
+                self._limiter.step_aside(job)
         return facts._replace(rest_ms=rest_ms)
 
     def _is_suspect(self, job: LockedJob) -> bool:

@@ -278,7 +278,8 @@ class QueueRunner(Runner):
         if not any(limit.per_key_max for limit in limits.values()):
             return None
         templates = {name: target.key for name, target in worker.targets.items() if target.key}
-        names = KeyNames(worker.targets, limits, templates, processor.find_function)
+        retries = {name: target.retry for name, target in worker.targets.items()}
+        names = KeyNames(retries, limits, templates, processor.find_function)
         parked = ParkedJobs(self.queue, store, self._membership, functions=())
         lines = KeyLines(
             store,

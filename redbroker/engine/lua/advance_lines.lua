@@ -6,12 +6,16 @@
 -- If these are at most `lock_max` in all, and have had no attempt, they `are_locked` for `owner`. That saves all idle
 -- members a race. Otherwise they are due from now on, so that busy keys hold up no retries.
 --
+-- The jobs in `aside` move here from the line that the functions of their key share, if they have their turn there.
+--
 -- KEYS     state shares held due parked free
 -- ARGV     topic_id park_ms:int owner lock_ms:int lock_max:int
--- REST     line size count left
+-- REST     line size count left aside
 -- RETURNS  are_locked result...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock share_ranges key_lines
+
+local KEY_NAME_LENGTH = 34 -- as in shares/key_names.py
 
 local id, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
 if id ~= topic_id then return wrong_topic(id) end
@@ -19,16 +23,23 @@ local now = clock()
 local keys = {shares = shares, held = held, due = due, parked = parked}
 local lines = open_lines(keys, tonumber(first_offset or local_start), now)
 
-for i = REST, #ARGV, 4 do
+for i = REST, #ARGV, 5 do
   for text in string.gmatch(ARGV[i + 3], '%d+') do
     local offset = tonumber(text)
     lines.has_left[offset] = true
     table.insert(lines.old_entries, build_entry(ARGV[i], offset, offset, IN_TURN)) -- it may be behind the front
   end
+  for text in string.gmatch(ARGV[i + 4], '%d+') do
+    local offset = tonumber(text)
+    local shared_line = string.sub(ARGV[i], 1, KEY_NAME_LENGTH)
+    if redis.call('ZREM', parked, build_entry(shared_line, offset, offset, IN_TURN)) == 1 then
+      table.insert(lines.new_entries, build_entry(ARGV[i], offset, offset, IN_TURN))
+    end
+  end
 end
 
 local reply = {}
-for i = REST, #ARGV, 4 do
+for i = REST, #ARGV, 5 do
   local line = ARGV[i]
   local count = tonumber(ARGV[i + 2])
   local front, has_more = find_front(lines, line, tonumber(ARGV[i + 1]))

@@ -71,7 +71,7 @@ async def line_up_jobs(
 async def advance_key_lines(
     storage: Storage,
     share: SharePartition,
-    lines: Iterable[tuple[str, int, int, list[int]]],
+    lines: Iterable[tuple[str, int, int, list[int], list[int]]],
     park_ms: int = PARK_MS,
     *,
     member: str,
@@ -80,8 +80,8 @@ async def advance_key_lines(
 ) -> tuple[bool, list[tuple[bool, list[int]]]]:
     """Let the next jobs of keys start. `lua/advance_lines.lua` describes the arguments and the results."""
     args: list[bytes | str | int] = [share.partition.topic.hex, park_ms, f"={member}", lock_ms, lock_max]
-    for line, size, count, left_offsets in lines:
-        args += line, size, count, " ".join(map(str, left_offsets))
+    for line, size, count, left_offsets, aside_offsets in lines:
+        args += line, size, count, " ".join(map(str, left_offsets)), " ".join(map(str, aside_offsets))
     keys = *_list_keys(share), share.keys.free
     are_locked, *results = await storage.run(script("advance_lines"), keys, args, once=lock_max > 0)
     return bool(are_locked), [(bool(has_more), offsets) for has_more, *offsets in results]

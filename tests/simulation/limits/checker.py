@@ -5,6 +5,7 @@
 | above-rate | more attempts began in a span than its rate allows |
 | too-many-running | more jobs ran than `max_running`, without those of a process that had outlived its lock |
 | too-many-of-key | more jobs of one key ran than `max_running_per_key`, with the same exception |
+| overtaken | with `max_running_per_key=1`, a job began before an older one of its key, function and priority |
 | idle-room | a job waited although all its limits and a process had room, for example behind another function or key |
 | unfinished-job | at the end, a job has neither returned nor was it cancelled, or the queue is not empty |
 | lost-attempt | a job has skipped an attempt, or has repeated one, and no fault explains that |
@@ -21,7 +22,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator
-from itertools import pairwise
+from itertools import combinations, pairwise
 
 from tests.simulation.limits.history import Call, History, Status
 from tests.simulation.limits.program import BACKOFF_S, FUNCTIONS, LOCK_S, Limit, Program
@@ -56,6 +57,7 @@ class LimitChecker:
                 self._check_running("too-many-of-key", limit.max_running_per_key, self._list_key_calls(functions, key))
         for function, key in dict.fromkeys((job.function, job.key) for job in self._program.jobs):
             self._check_use_of_room(function, key)
+            self._check_order(function, key)
         for number in self._history.sent_s:
             self._check_attempts(number)
             self._check_statuses(number)
@@ -101,6 +103,22 @@ class LimitChecker:
             if fault.ends_locks and fault.hits(call.process) and call.began_s <= fault.began_s < call.ended_s:
                 return min(call.ended_s, fault.began_s + LOCK_S / 2)
         return call.ended_s
+
+    def _check_order(self, function: str, key: str | None) -> None:
+        limits = [limit for limit, functions in self._program.list_limits() if function in functions]
+        if not any(limit.max_running_per_key == 1 for limit in limits):
+            return
+        sent_s = self._history.sent_s
+        started_numbers = dict.fromkeys(call.job for call in self._list_key_calls([function], key))
+        started_jobs = [self._program.jobs[number] for number in started_numbers]
+        for job, next_job in combinations(started_jobs, 2):
+            is_comparable = job.priority == next_job.priority and bool(job.unique) == bool(next_job.unique)
+            if (
+                is_comparable
+                and not next_job.delay_s
+                and sent_s[next_job.number] < self._history.send_began_s.get(job.number, 0)
+            ):
+                self._report("overtaken", next_job, job)
 
     # --- limits are used -----------------------------------------------------------------------------------------
 

@@ -55,6 +55,7 @@ class Status:
 class History:
     """All observations. The lists are in the order of time."""
 
+    send_began_s: dict[int, float] = field(default_factory=dict)
     sent_s: dict[int, float] = field(default_factory=dict)
     cancelled_s: dict[int, float] = field(default_factory=dict)
     calls: list[Call] = field(default_factory=list)

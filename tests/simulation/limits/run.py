@@ -102,6 +102,7 @@ class Run(BaseRun):
     async def _send(self, job: DrawnJob, function: Any) -> None:
         await asyncio.sleep(job.send_s)
         sender = function.options(priority=job.priority, key=job.key, delay=job.delay_s, unique=job.unique)
+        self.history.send_began_s[job.number] = time.monotonic()
         sent = await sender.send(job.number)
         self.history.sent_s[job.number] = time.monotonic()
         if job.function in self._program.functions_with_result:

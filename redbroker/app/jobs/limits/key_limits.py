@@ -91,15 +91,22 @@ class KeyLimits:
 
     async def line_up(self, jobs: Sequence[LockedJob]) -> None:
         """Park those new jobs of a partition that would overtake an older one of their key. Raises KafkaError."""
-        await self._lines.line_up(jobs)
+        for job in await self._lines.line_up(jobs):
+            self.step_aside(job)
         if not all(job.is_locked for job in jobs):
             self.has_parked = True
 
     def end_turn(self, job: LockedJob) -> None:
         """Let the jobs behind one that has had its run, or was dropped, move up."""
         lines = self.names.list_lines(job.record)
-        self._lines.leave(job, lines)
+        self._lines.leave(job, [*lines, self.names.find_side_line(job.record)])
         self.check_soon(lines)
+
+    def step_aside(self, job: LockedJob) -> None:
+        """Let the other functions pass a job that waits for an outage, if they share its line."""
+        if side_line := self.names.find_side_line(job.record):
+            self._lines.step_aside(job, side_line)
+            self.check_soon([side_line])
 
     def find_full_lines(
         self, refused_jobs: Collection[LockedJob], other_jobs: Collection[LockedJob]

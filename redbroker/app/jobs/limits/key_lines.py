@@ -38,6 +38,14 @@ TakeJobs = Callable[["Topic", int, LockJobs], Awaitable[None]]
 """`JobFetcher.take_jobs`."""
 
 
+class Moves:
+    """The offsets of the jobs of a partition that leave a line, or step aside into it, by that line."""
+
+    def __init__(self) -> None:
+        self.left = defaultdict[str, list[int]](list)
+        self.aside = defaultdict[str, list[int]](list)
+
+
 class KeyLines:
     """The lines of one queue."""
 
@@ -63,16 +71,22 @@ class KeyLines:
         self._names = names
         self._has_waiting = False  # in the lines of the current `advance`
         self._woken = OrderedDict[tuple[str, int, int], bool]()  # these jobs are in a front, so they need no call
-        self._left: dict[tuple[str, int], dict[str, list[int]]] = {}  # offsets, by topic and partition, and by line
+        self._moves = defaultdict[tuple[str, int], Moves](Moves)  # by topic and partition
         self._earlier_worker_until_s = -math.inf
 
-    async def line_up(self, jobs: Sequence[LockedJob]) -> None:
-        """Park those new jobs of a partition that are not in the front of their line. Raises KafkaError."""
+    async def line_up(self, jobs: Sequence[LockedJob]) -> list[LockedJob]:
+        """Park those new jobs of a partition whose turn it is not. Return those in side lines. Raises KafkaError."""
         lines = {}
         for job in jobs:
             record = job.record
             if not self._woken.pop((record.topic, record.partition, record.offset), False):
                 lines[job] = self._names.find_line(record)
+        await self._line_up_in(lines)
+        side_lines = {job: line for job in jobs if job.is_locked and (line := self._names.find_side_line(job.record))}
+        await self._line_up_in(side_lines)
+        return [job for job in side_lines if not job.is_locked]
+
+    async def _line_up_in(self, lines: Mapping[LockedJob, str]) -> None:
         if not any(lines.values()):
             return
         if self._clock.now_s() >= self._earlier_worker_until_s:
@@ -87,21 +101,24 @@ class KeyLines:
     def leave(self, job: LockedJob, lines: Iterable[str]) -> None:
         """Let the next `advance` take a job out of its lines."""
         record = job.record
-        for line in lines:
-            offsets_by_line = self._left.setdefault((record.topic, record.partition), defaultdict(list))
-            offsets_by_line[line].append(record.offset)
+        for line in filter(None, lines):
+            self._moves[record.topic, record.partition].left[line].append(record.offset)
+
+    def step_aside(self, job: LockedJob, side_line: str) -> None:
+        """Let the next `advance` move a job to its side line."""
+        record = job.record
+        self._moves[record.topic, record.partition].aside[side_line].append(record.offset)
 
     async def advance(self, counts: Mapping[str, int]) -> bool:
         """Wake up to so many jobs of each line, and return whether others still wait there. Raises KafkaError."""
-        left = self._left
-        self._left = {}
+        moves = self._moves
+        self._moves = defaultdict(Moves)
         if self._clock.now_s() >= self._earlier_worker_until_s:
             unused_counts = defaultdict(int, counts)
             self._has_waiting = False
             try:
-                for topic, partition in self._parked.order_partitions() if counts or left else ():
-                    left_here = left.get((topic.name, partition), {})
-                    await self._advance_in(topic, partition, unused_counts, left_here)
+                for topic, partition in self._parked.order_partitions() if counts or moves else ():
+                    await self._advance_in(topic, partition, unused_counts, moves[topic.name, partition])
                 return self._has_waiting
             except KafkaError as error:
                 self._note_earlier_worker(error)
@@ -140,15 +157,15 @@ class KeyLines:
                 lines[record.offset] = self._names.find_line(record)
             older_rows = [(offset, line, ONLY_READ) for offset, line in lines.items()]
 
-    async def _advance_in(
-        self, topic: Topic, partition: int, counts: defaultdict[str, int], left: Mapping[str, list[int]]
-    ) -> None:
+    async def _advance_in(self, topic: Topic, partition: int, counts: defaultdict[str, int], moves: Moves) -> None:
         """Advance the lines of one partition, and lower `counts` by the woken jobs."""
-        for lines in split_into_chunks(list(dict.fromkeys((*counts, *left))), LINES_PER_CALL_MAX):
+        all_lines = dict.fromkeys((*moves.aside, *counts, *moves.left))
+        for lines in split_into_chunks(list(all_lines), LINES_PER_CALL_MAX):
             steps = []
             for line in lines:
-                left_offsets = left.get(line, [])[:LEFT_PER_LINE_MAX]  # others leave when they are acknowledged
-                steps.append((line, self._names.get_front_size(line), counts[line], left_offsets))
+                left_offsets = moves.left[line][:LEFT_PER_LINE_MAX]  # others leave when they are acknowledged
+                aside_offsets = moves.aside[line][:LEFT_PER_LINE_MAX]
+                steps.append((line, self._names.get_front_size(line), counts[line], left_offsets, aside_offsets))
             lock_jobs = partial(self._send_steps, topic, partition, steps, counts)
             await self._parked.call(partial(self._take_jobs, topic, partition, lock_jobs))
 

@@ -4,12 +4,15 @@ A *name* stands for one key under the limit of one function, or of the queue: se
 
 A *line* is usually just the name. But for a key of the queue, each function with limits of its own has a separate line.
 Otherwise its backlog would hold up the other functions while the key is free.
+
+For the same reason, a job that waits because of `outage_on` moves from the shared line to a *side line* of its
+function. The later jobs of that function need their turn in both.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 from redbroker.engine.shares.key_names import KEY_NAME_LENGTH, build_key_name, build_key_prefix, get_key_prefix
@@ -18,17 +21,18 @@ from redbroker.engine.shares.limits import WHOLE_QUEUE, Limit
 if TYPE_CHECKING:
     from redbroker.app.jobs.limits.job_keys import KeyTemplate
     from redbroker.app.jobs.locked_partition import LockedJob
+    from redbroker.app.retries import Retry
     from redbroker.client.types import ConsumerRecord
 
 NO_LINE = ""
 
 
 class KeyNames:
-    """The names and lines of one queue. `limits` and `templates` are by function."""
+    """The names and lines of one queue. `retries`, `limits` and `templates` are by function."""
 
     def __init__(
         self,
-        functions: Iterable[str],
+        retries: Mapping[str, Retry],
         limits: Mapping[str, Limit],
         templates: Mapping[str, KeyTemplate],
         find_function: Callable[[ConsumerRecord], str | None],
@@ -40,12 +44,17 @@ class KeyNames:
         self._line_suffixes = {function: build_key_prefix(function).strip("/") for function in limits}
         self._line_suffixes[WHOLE_QUEUE] = ""
         self._queue_max = limits[WHOLE_QUEUE].per_key_max
-        self._common_functions = {function for function in functions if function not in limits}
+        self._side_suffixes = dict[str | None, str]()
+        sharing_functions = [function for function in retries if function not in limits]
+        if self._queue_max and len(sharing_functions) > 1:
+            for function in sharing_functions:
+                if retries[function].outage_on:
+                    self._side_suffixes[function] = build_key_prefix(function).strip("/")
 
-    def is_in_shared_line(self, record: ConsumerRecord) -> bool:
-        """Return whether jobs of other functions can be behind a job."""
-        functions = self._common_functions
-        return self._queue_max > 0 and len(functions) > 1 and self._find_function(record) in functions
+    def find_side_line(self, record: ConsumerRecord) -> str:
+        """Return the line in which a job would wait for an outage, or `NO_LINE` if it stays in its usual one."""
+        suffix = self._side_suffixes and self._side_suffixes.get(self._find_function(record))
+        return self.find_line(record) + suffix if suffix else NO_LINE
 
     def get_max(self, name_or_line: str) -> int:
         """Return the limit of a name, or 0 if this process has none for it."""
@@ -55,7 +64,7 @@ class KeyNames:
         """Return all lines in which jobs can wait for a name."""
         if get_key_prefix(name) != self._prefixes.get(WHOLE_QUEUE):
             return [name]
-        return [name + suffix for suffix in self._line_suffixes.values()]
+        return [name + suffix for suffix in (*self._line_suffixes.values(), *self._side_suffixes.values())]
 
     def list_names(self, job: LockedJob) -> tuple[str, ...]:
         """Return the names under which a job needs room: first that for its function, then that for the queue."""

@@ -155,8 +155,9 @@ class Limiter:
         except KafkaError as error:
             self._report_failed_call(error)
             return [job for job in jobs if self.count_turns(job)]
-        if self._keys.has_parked and not had_parked:
-            self._wakeup.wake()  # the sweeps get more frequent
+        needs_more_sweeps = self._keys.has_parked and not had_parked
+        if needs_more_sweeps or self._keys.needs_call:
+            self._wakeup.wake()
         return []
 
     def count_turns(self, job: LockedJob) -> int:
@@ -166,9 +167,11 @@ class Limiter:
         line = self._keys.names.find_line(job.record)
         return self._keys.names.get_front_size(line) if line else 0
 
-    def is_in_shared_line(self, job: LockedJob) -> bool:
-        """Return whether jobs of other functions can wait for the turn of a job to end."""
-        return self._keys is not None and self._keys.names.is_in_shared_line(job.record)
+    def step_aside(self, job: LockedJob) -> None:
+        """Note that a job waits for an outage of its function, which must not hold up other functions of its key."""
+        if self._keys is not None:
+            self._keys.step_aside(job)
+            self._wakeup.wake()
 
     async def find_lines(self, jobs: Sequence[LockedJob]) -> dict[LockedJob, str]:
         """Return those new jobs of a partition that would overtake a parked one of their function, with its line."""

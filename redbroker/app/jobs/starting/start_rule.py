@@ -52,7 +52,7 @@ class Facts(NamedTuple):
     rest_ms: int | None = None
     """For how long it should wait for an outage."""
     may_be_overtaken: bool = False
-    """Jobs behind it in the line of its key must not wait with it: they have other functions, or are awaited."""
+    """An awaited job may be behind it in the line of its key, and need not keep the order."""
     full_line: str | None = None
     """The line of its function or key, if that limit has no room for it."""
     lacks_permit: bool = False
@@ -67,7 +67,7 @@ def decide(facts: Facts) -> Keep | GiveBack:
     if facts.is_stopping or facts.is_second_suspect:
         return GiveBack()
     if facts.rest_ms is not None:
-        return GiveBack(delay_ms=facts.rest_ms, ends_turn=facts.may_be_overtaken)
+        return GiveBack(delay_ms=facts.rest_ms)
     if facts.full_line is not None:
         return GiveBack(line=facts.full_line)
     if facts.lacks_permit:
