@@ -64,7 +64,7 @@ class KeyLimits:
         return (HELD_KEYS_MAX - len(self._held_counts)) // NAMES_PER_JOB_MAX
 
     def pop_unchecked(self) -> list[str]:
-        """Remove and return the names that the next call checks. If it fails, a sweep finds them again."""
+        """Remove and return the names that the next call checks."""
         names = list(islice(self._unchecked_names, CHECKED_KEYS_MAX))
         for name in names:
             del self._unchecked_names[name]

@@ -28,12 +28,13 @@ from redbroker.app.jobs.limits.key_limits import KeyLimits
 from redbroker.app.jobs.limits.parked_jobs import PROBE_S, WOKEN_AT_ONCE, ParkedJobs
 from redbroker.app.jobs.locks import RENEWALS_PER_LOCK
 from redbroker.app.jobs.membership import PERMISSION_DENIED_CODES
+from redbroker.base.backoff import Backoff
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
 from redbroker.base.folded_log import RateLimitedLog
 from redbroker.client.consumer.wakeup import Wakeup
 from redbroker.engine.shares.limits import WHOLE_QUEUE, Limit
-from redbroker.jobs.repeated import call_with_retries
+from redbroker.jobs.repeated import BACKOFF_S
 from redbroker.jobs.store import PERMITS_PER_CALL_MAX
 
 if TYPE_CHECKING:
@@ -327,6 +328,8 @@ class Limiter:
                 await self._wake_parked()
             except KafkaError as error:
                 self._report_failed_call(error)
+                if keys is not None:
+                    keys.check_soon(checked_names)
                 await asyncio.sleep(ERROR_BACKOFF_S)
                 self._wakeup.wake()
             finally:
@@ -383,17 +386,18 @@ class Limiter:
         self, requests: Sequence[Request], checked_names: Sequence[str]
     ) -> tuple[list[bool], list[tuple[int, int]]]:
         """Ask for permits, and return what `Calls.take_permits` does. Note the room of the keys, if there are any."""
+        backoff = Backoff(BACKOFF_S, POLL_S)  # short, because no other process can start the keys of these jobs
         self._call_count += 1
         limits = self._list_held_limits()
         wanted = [self._indexes[request.name] for request in requests]
         arguments = self._member_id, self._call_count, self._queue.lock_ms, limits, wanted
         if self._keys is None:
-            return await call_with_retries(partial(self._store.take_permits, *arguments))
+            return await backoff.retry(partial(self._store.take_permits, *arguments))
         held_keys = self._keys.list_held(chain(checked_names, *(request.key_names for request in requests)))
         key_indexes = {name: index for index, (name, _, _) in enumerate(held_keys)}
         wanted_keys = [[key_indexes[name] for name in request.key_names] for request in requests]
         call = partial(self._store.take_key_permits, *arguments, held_keys, wanted_keys)
-        grants, rooms, key_rooms = await call_with_retries(call)
+        grants, rooms, key_rooms = await backoff.retry(call)
         self._keys.rooms = dict(zip(key_indexes, key_rooms, strict=True))
         return grants, rooms
 
