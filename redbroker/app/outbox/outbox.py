@@ -101,8 +101,8 @@ class Outbox:
         db   a session or connection of SQLAlchemy, or Django's `connection`. A session is flushed first. If it is
              async, await the result
         to   a topic, a queue or a job function. The other arguments are those of its `send`, except for `partition`,
-             `timestamp_ms` and `every`. A `delay` begins now. It can also be a task of `django.tasks`, with the
-             arguments of its `enqueue`
+             `timestamp_ms` and `every`. A `delay` begins now, but `unique` is checked when the relay sends the job.
+             It can also be a task of `django.tasks`, with the arguments of its `enqueue`
 
         Raises `SerializationError` if a value cannot be encoded. Raises TypeError if `db` or `to` is wrong, ValueError
         if `db` belongs to another database, and RuntimeError if it is not in a transaction. If `send` would reject the

@@ -73,6 +73,7 @@ class History:
     unfinished_count: int = 0
     """What `redbroker queue list` shows at the end."""
     first_ids: dict[str, str] = field(default_factory=dict)
+    """By the first position of a job, and by each of its ids."""
 
     def note_id(self, job: Job) -> str:
         """Remember and return the id with which a job was sent. Without `result=`, a redrive gives it another one."""
@@ -80,7 +81,9 @@ class History:
         position = f"{origin.topic}/{origin.partition}/{origin.offset}"
         if resent_from := dict(job.record.headers).get("rb-resent-from"):
             position = resent_from.decode().rsplit("/", 2)[0]
-        return self.first_ids.setdefault(position, job.id)
+        first_id = self.first_ids.setdefault(position, job.id)
+        self.first_ids[job.id] = first_id
+        return first_id
 
     def now_s(self) -> float:
         return time.time() - self.zero_s

@@ -241,6 +241,8 @@ class Program:
             if job.options.get("result") or job.route in ("member", "final"):
                 status = await self._web.app.job(job.id).status()
                 history.states[job.id] = status and status.state
+        for send in history.sends:  # a duplicate of a redriven job has that job's new id
+            send.id = history.first_ids.get(send.id, send.id)
         scheduled = {run.id: run.due_s for run in reversed(history.runs) if run.key == SCHEDULE_KEY}
         for job_id, due_s in scheduled.items():
             history.sends.append(Send(job_id, "schedule", "work", self._schedule_options, due_s, due_s))
