@@ -417,8 +417,8 @@ class Calls(Protocol):
 
         If a closed set has the same `creator`, or a running one the same `unique`, return its id instead.
 
-        A finished set also keeps `unique` while its final job waits or runs, unless the new set `follows` it. That is
-        the id of the set whose final job is or has sent the caller, or empty. None, as from 0.10, follows any set.
+        A finished set also keeps `unique` while its final job waits or runs, unless the new set `follows` it. That has
+        the joined ids of sets whose final job is or has sent the caller. None, as from 0.10, follows any set.
         """
 
     async def add_members(

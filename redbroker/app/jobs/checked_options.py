@@ -137,8 +137,8 @@ def build_time_headers(options: CheckedOptions, now_ms: int, unique_until: Uniqu
 
 def build_after_set_headers() -> list[tuple[str, str]]:
     """Return the headers that let a job of the caller take the unique key of the finishing set, as the caller can."""
-    set_id = "" if CURRENT_CALL.get() is None else set_creators.find_finishing_set()
-    return [(AFTER_SET_HEADER, set_id)] if set_id else []
+    set_ids = "" if CURRENT_CALL.get() is None else set_creators.find_finishing_sets()
+    return [(AFTER_SET_HEADER, set_ids)] if set_ids else []
 
 
 def check_waiting_job(record: EncodedRecord | ProducerRecord, unique: str, *, through_worker: bool = False) -> None:

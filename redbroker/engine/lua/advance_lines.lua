@@ -15,8 +15,6 @@
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
 -- USES     wrong_topic clock share_ranges key_lines
 
-local KEY_NAME_LENGTH = 34 -- as in shares/key_names.py
-
 local id, local_start, first_offset = unpack(redis.call('HMGET', state, 'id', 'start', 'first'))
 if id ~= topic_id then return wrong_topic(id) end
 local now = clock()
@@ -31,8 +29,7 @@ for i = REST, #ARGV, 5 do
   end
   for text in string.gmatch(ARGV[i + 4], '%d+') do
     local offset = tonumber(text)
-    local shared_line = string.sub(ARGV[i], 1, KEY_NAME_LENGTH)
-    if redis.call('ZREM', parked, build_entry(shared_line, offset, offset, IN_TURN)) == 1 then
+    if redis.call('ZREM', parked, build_shared_entry(ARGV[i], offset)) == 1 then
       table.insert(lines.new_entries, build_entry(ARGV[i], offset, offset, IN_TURN))
     end
   end

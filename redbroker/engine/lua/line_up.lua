@@ -121,6 +121,7 @@ for _, job in ipairs(jobs) do
   local wants_turn = range and is_complete and job.size > 0 and range.owner == owner
   if wants_turn and not is_in_front(job) then
     table.insert(lines.moved_offsets, job.offset)
+    if #job.line > KEY_NAME_LENGTH then table.insert(lines.old_entries, build_shared_entry(job.line, job.offset)) end
     local run = parked_runs[#parked_runs]
     if run and run.line == job.line and run.last == job.offset - 1 then
       run.last = job.offset

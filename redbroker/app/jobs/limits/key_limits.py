@@ -92,7 +92,7 @@ class KeyLimits:
     async def line_up(self, jobs: Sequence[LockedJob]) -> None:
         """Park those new jobs of a partition that would overtake an older one of their key. Raises KafkaError."""
         for job in await self._lines.line_up(jobs):
-            self.step_aside(job)
+            self.check_soon(self.names.list_names(job))  # it has left the shared line
         if not all(job.is_locked for job in jobs):
             self.has_parked = True
 

@@ -13,6 +13,9 @@ from redbroker.base.types import ConsumerRecord
 from redbroker.jobs.records import AFTER_SET_HEADER, GENERATED_ID, find_header
 from redbroker.jobs.set_ids import FINAL, hash_to_id, read_set_header
 
+FOLLOWED_SETS_MAX = 4
+"""A chain can have several sets in each round. So many ids fit into `follows` of `Calls.open_set`."""
+
 
 def name_next_set(final_call: bytes) -> str:
     """Count a new set of the running job or handler, and return a name that is the same in each of its attempts.
@@ -36,19 +39,19 @@ def name_next_set(final_call: bytes) -> str:
     return hash_to_id(name, call.set_counts[name])
 
 
-def find_finishing_set() -> str:
-    """Return the id of the set whose final job is the caller or has led to it, or an empty string."""
+def find_finishing_sets() -> str:
+    """Return the joined ids of the last sets whose final job is the caller or has led to it, or an empty string."""
     call = CURRENT_CALL.get()
     current = None if call is None else _find_record(call)
     if current is None or not current[0].headers:
         return ""
     record = current[0]
+    set_ids = GENERATED_ID.findall((find_header(record, AFTER_SET_HEADER) or b"").decode(errors="replace"))
     if membership := read_set_header(record):
         set_id, token = membership
         if token == FINAL:
-            return set_id.id
-    inherited_id = (find_header(record, AFTER_SET_HEADER) or b"").decode(errors="replace")
-    return inherited_id if GENERATED_ID.fullmatch(inherited_id) else ""
+            set_ids.append(set_id.id)
+    return "".join(set_ids[-FOLLOWED_SETS_MAX:])
 
 
 def _find_origin(record: ConsumerRecord, topic: str) -> bytes:

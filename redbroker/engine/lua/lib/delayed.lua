@@ -198,7 +198,9 @@ local function take_due_records(delayed, delayed_batches, unique, held, log_star
     local is_postponed = unique_key ~= '' and postpone_follower(delayed, unique, held, log_start, id, unique_key, now)
     local batch = not is_postponed and redis.call('HGET', delayed_batches, id)
     if batch then
+      local stored_batch = batch
       if unique_key ~= '' then batch = with_moved_expiry(batch, tonumber(due[i + 1])) end
+      if batch ~= stored_batch then bytes = bytes + DUE_BYTES / 20 end -- a new checksum takes about a ms
       local number = struct.unpack('>i4', batch, NUMBER_AT)
       records[#records + 1] = {member = member, batch = batch, due_ms = tonumber(due[i + 1]), number = number, rank = i}
       bytes = bytes + #batch

@@ -65,7 +65,7 @@ local function find_same_set(sets, set, ended_id)
   local other_id = redis.call('HGET', sets, '@' .. set.creator) or redis.call('HGET', sets, '@' .. set.unique)
   if other_id or not set.follows then return other_id end
   local last_id = redis.call('HGET', sets, '@!' .. set.unique)
-  return last_id ~= ended_id and last_id ~= set.follows and last_id
+  return last_id and last_id ~= ended_id and not string.find(set.follows, last_id, 1, true) and last_id
 end
 
 -- Frees a name of the set `id`, unless another set has it.

@@ -10,6 +10,7 @@
 --
 -- USES     share_ranges allow_when_full
 local IN_TURN = 0
+local KEY_NAME_LENGTH = 34 -- as in shares/key_names.py
 local PAGE_MAX = 100
 
 -- Returns the beginning of the entries of a name whose first offset is `first`.
@@ -19,6 +20,11 @@ end
 
 local function build_entry(name, first, last, due_ms)
   return build_entry_prefix(name, first) .. string.format(' %.0f %.0f', last, due_ms)
+end
+
+-- Returns the entry with which a job of a function's line has its turn in the line that all functions of its key share.
+local function build_shared_entry(line, offset)
+  return build_entry(string.sub(line, 1, KEY_NAME_LENGTH), offset, offset, IN_TURN)
 end
 
 -- Returns the first offset, the last offset and the due time of an entry.

@@ -349,6 +349,26 @@ async def test_a_function_that_has_an_outage_or_is_removed_holds_up_no_other(val
     assert booked == list(range(20))
 
 
+@pytest.mark.virtual_time
+async def test_jobs_step_aside_for_an_outage_although_calls_fail(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    advance_lines = RedisStore.advance_lines
+    draws = random.Random(1)
+
+    async def fail_some(*arguments: Any) -> Any:
+        if draws.random() < 0.2:
+            raise KafkaError(ErrorCode.UNKNOWN_SERVER_ERROR)
+        return await advance_lines(*arguments)
+
+    monkeypatch.setattr(RedisStore, "advance_lines", fail_some)
+    booked = list[int]()
+    app, book, mail = create_shop(valkey.url, booked)
+    async with app:
+        await asyncio.gather(*(mail.send() for _ in range(60)), book.send(1))
+        await until(lambda: booked, timeout_s=30)
+
+
 @pytest.mark.long
 async def test_a_job_of_a_busy_key_costs_few_calls_however_many_processes_are_idle(valkey: Server) -> None:
     ledger = Ledger()

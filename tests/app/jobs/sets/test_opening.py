@@ -153,3 +153,27 @@ async def test_only_work_that_comes_from_the_final_job_opens_the_next_set(valkey
         await page.send("outside")
         await first.final.result()
     assert opened == {"outside": False, "final": True}
+
+
+@pytest.mark.virtual_time
+async def test_a_chain_of_sets_with_one_key_can_lead_through_another_set(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("sync", drain_s=0)
+    pages = []
+
+    @queue.function
+    async def fetch(page: int) -> None:
+        async with store.options(unique="sync").open_set(page):
+            pass
+
+    @queue.function
+    async def store(page: int) -> None:
+        pages.append(page)
+        if page < 5:
+            async with fetch.open_set(page + 1):
+                pass
+        await asyncio.sleep(30)
+
+    async with app:
+        await fetch.send(0)
+        await until(lambda: pages == [0, 1, 2, 3, 4, 5], timeout_s=20)
