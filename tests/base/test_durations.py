@@ -29,6 +29,7 @@ from redbroker.client.clock import ManualClock
 from redbroker.client.config import STORAGE_SETTINGS, build_configs
 from redbroker.engine.shares.results import Results
 from redbroker.jobs.expiry import read_expiry_ms
+from redbroker.jobs.option_levels import read_time_limits
 from redbroker.jobs.records import read_result_keep_ms
 from redbroker.settings.kafka_configs.tables import TOPIC_CONFIGS
 from tests.interface.sdk import calls
@@ -97,11 +98,11 @@ def relay(**options: Any) -> Any:
 
 
 def job(way: str, name: str, duration: Any) -> float:
-    """The delay or expiry of a job, the time between two of a schedule, or how long its result is kept."""
+    """The delay, expiry or time limit of a job, the time between two of a schedule, or how long its result is kept."""
     app = RedBroker()
     times_ms = []
-    queue = app.queue("q")
     options = {name: duration}
+    queue = app.queue("q", **(options if way == "RedBroker.queue" else {}))
 
     async def work() -> None:
         times_ms.append(host_of(app).declared.sender.clock.now_ms())
@@ -129,11 +130,13 @@ def job(way: str, name: str, duration: Any) -> float:
                 await function.options(**options).send()
             elif way == "FunctionSender.options":
                 await function.options().options(**options).send()
-            elif way == "FunctionDeclaration.__call__" and name != "every":
+            elif way in ("FunctionDeclaration.__call__", "RedBroker.queue") and name != "every":
                 await function.send()
             if name == "result":
                 return read_result_keep_ms((await t.records("q"))[0]) / 1000
             await t.advance(100)
+            if name.endswith("timeout_s"):
+                return read_time_limits((await t.records("q"))[0].headers)[name]
             if name == "expires":
                 record = (await t.records("q"))[0]
                 return (read_expiry_ms(record.headers, record.timestamp_ms) - record.timestamp_ms) / 1000
@@ -312,12 +315,13 @@ CLIENT_WAITS = {
     "blocking.Producer.flush": "timeout_s",
 }
 JOBS = {
-    "Queue.send": "delay result every expires",
-    "BlockingQueue.send": "delay result every expires",
-    "Queue.every": "every expires",
-    "JobFunction.options": "delay result every expires",
-    "FunctionSender.options": "delay result every expires",
+    "Queue.send": "delay result every expires timeout_s soft_timeout_s",
+    "BlockingQueue.send": "delay result every expires timeout_s soft_timeout_s",
+    "Queue.every": "every expires timeout_s soft_timeout_s",
+    "JobFunction.options": "delay result every expires timeout_s soft_timeout_s",
+    "FunctionSender.options": "delay result every expires timeout_s soft_timeout_s",
     "FunctionDeclaration.__call__": "result every expires",
+    "RedBroker.queue": "result expires",
 }
 ARGUMENTS: dict[str, Effect] = {
     "Retry(backoff_s)": lambda d: Retry(backoff_s=d).backoff_s,
@@ -330,15 +334,21 @@ ARGUMENTS: dict[str, Effect] = {
     "RedBroker.queue(lock)": lambda d: RedBroker().queue("q", lock=d).options.lock_ms / 1000,
     "RedBroker.queue(keep)": lambda d: RedBroker().queue("q", keep=d).options.keep_ms / 1000,
     "RedBroker.queue(drain_s)": lambda d: functions(drain_s=d).drain_s,
+    "RedBroker.queue(timeout_s)": lambda d: RedBroker().queue("q", timeout_s=d).options.defaults.timeout_s,
+    "RedBroker.queue(soft_timeout_s)": lambda d: (
+        RedBroker().queue("q", soft_timeout_s=d, own_process=True).options.defaults.soft_timeout_s
+    ),
     "RedBroker.outbox(poll)": lambda d: relay(poll=d)._poll_s,
     "RedBroker.outbox(lock)": lambda d: relay(lock=d)._lock._lock_ms / 1000,
     "RedBroker.inbox(keep)": lambda d: RedBroker().inbox("default", keep=d)._keep_ms / 1000,
     "Queue.worker(drain_s)": lambda d: worker(drain_s=d).drain_s,
-    "Queue.worker(timeout_s)": lambda d: worker(timeout_s=d).targets[""].timeout_s,
-    "FunctionDeclaration.__call__(timeout_s)": lambda d: functions(timeout_s=d).targets["f"].timeout_s,
-    "Queue.worker(soft_timeout_s)": lambda d: worker(soft_timeout_s=d, own_process=True).targets[""].soft_timeout_s,
+    "Queue.worker(timeout_s)": lambda d: worker(timeout_s=d).targets[""].options.timeout_s,
+    "FunctionDeclaration.__call__(timeout_s)": lambda d: functions(timeout_s=d).targets["f"].options.timeout_s,
+    "Queue.worker(soft_timeout_s)": lambda d: (
+        worker(soft_timeout_s=d, own_process=True).targets[""].options.soft_timeout_s
+    ),
     "FunctionDeclaration.__call__(soft_timeout_s)": lambda d: (
-        functions(soft_timeout_s=d, own_process=True).targets["f"].soft_timeout_s
+        functions(soft_timeout_s=d, own_process=True).targets["f"].options.soft_timeout_s
     ),
     "SentJob.result(timeout_s)": functools.partial(result_wait, False),
     "BlockingSentJob.result(timeout_s)": functools.partial(result_wait, True),
@@ -364,7 +374,7 @@ def test_the_table_has_each_duration_of_the_interface() -> None:
 
 def list_argument_cases() -> list[Any]:
     """Pair each argument with whether to try all spellings. If it starts an app or client, that is `long`."""
-    slow_calls = {*JOBS, *CLIENT_WAITS, "SentJob.result", "BlockingSentJob.result"}
+    slow_calls = {*JOBS, *CLIENT_WAITS, "SentJob.result", "BlockingSentJob.result"} - {"RedBroker.queue"}
     cases = []
     for place in ARGUMENTS:
         if place.partition("(")[0] in slow_calls:
