@@ -256,8 +256,7 @@ class World(logging.Handler):
         for each in self._running:
             streams = instance_of(each.app).streams
             assert streams is not None
-            if inside := [at for at in streams.consumer.assignment() if at.topic.startswith(NAME)]:
-                each.process.call_soon(streams.consumer.pause, *inside)
+            each.process.call_soon(hold_internal_topics, streams.consumer)
 
     async def outage(self, what: str, events: Sequence[Event]) -> None:
         """Redis hangs, is down, or is silent for the app alone; or the app pauses. That takes longer than `idle`."""
@@ -419,6 +418,16 @@ class World(logging.Handler):
             each for each in self.written if each.offset < ends[at := (each.topic, each.partition)] - lags.get(at, 1e9)
         ]
         return frozenset(each.id for each in read), any(lag for (name, _), lag in lags.items() if name.startswith(NAME))
+
+
+def hold_internal_topics(consumer: Any) -> None:
+    """Pause them for good: a task resumes its partition after each batch."""
+    inside = {at for at in consumer.assignment() if at.topic.startswith(NAME)}
+    if not inside:
+        return
+    consumer.pause(*inside)
+    resume = consumer.resume
+    consumer.resume = lambda at: None if at in inside else resume(at)
 
 
 async def is_settled(app: RedBroker) -> bool:
