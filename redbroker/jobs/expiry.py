@@ -3,8 +3,12 @@
 The header has a time in ms since 1970. All jobs of a schedule have the same headers, so there it is `+` and a duration
 in ms. That counts from the timestamp of the record, which is the scheduled time.
 
-A time with a leading zero is movable: it comes from a duration, and `lua/lib/delayed.lua` adds for how long the job has
-waited for the earlier one with its unique key.
+For a job with `unique_until="start"`, leading zeros say what the time means. Readers of all versions ignore them.
+
+    one    movable: it comes from a duration, and `lua/lib/delayed.lua` adds for how long the job has waited for the
+           earlier one with its unique key
+    two    fixed: it comes from a datetime
+    none   unknown, because version 0.10 has sent the job. It does not wait for the earlier one, or it might expire
 """
 
 from __future__ import annotations
@@ -16,7 +20,7 @@ from typing import NamedTuple
 
 from redbroker.base.durations import Duration, to_ms
 from redbroker.base.resent_header import Headers, is_resent
-from redbroker.jobs.records import EXPIRES_HEADER
+from redbroker.jobs.records import EXPIRES_HEADER, find_header
 from redbroker.wire.records import iter_records
 
 HEADER_VALUE = re.compile(rb"\+?\d{1,18}")
@@ -33,9 +37,10 @@ class Expiry(NamedTuple):
 
     def build_job_header(self, due_ms: int, *, may_follow: bool) -> tuple[str, str]:
         """Return the header for a job that can start at `due_ms`, or that `may_follow` another one later."""
-        if may_follow and self.after_ms:
-            return EXPIRES_HEADER, f"0{due_ms + self.after_ms}"
-        return EXPIRES_HEADER, str(self.at_ms or due_ms + self.after_ms)
+        zeros = ""
+        if may_follow:
+            zeros = "00" if self.at_ms else "0"
+        return EXPIRES_HEADER, f"{zeros}{self.at_ms or due_ms + self.after_ms}"
 
     def build_undated_header(self) -> tuple[str, str]:
         """Return the header for a job that gets its time later, in a schedule or a set."""
@@ -64,15 +69,26 @@ def check_expiry_duration(expires: Duration | datetime | None) -> None:
 
 def can_expire(batch: bytes) -> bool:
     """Return whether the job in a batch of its own has `expires=`."""
+    return bool(_read_header(batch))
+
+
+def may_wait_for_predecessor(batch: bytes) -> bool:
+    """Return whether the job in a batch of its own can be held behind the earlier one with its unique key."""
+    value = _read_header(batch)
+    return not value or value.startswith(b"0")
+
+
+def _read_header(batch: bytes) -> bytes | None:
+    """Return the value of `EXPIRES_HEADER` of the job in a batch of its own."""
     if EXPIRES_HEADER.encode() not in batch:  # much faster than decoding
-        return False
-    return EXPIRES_HEADER in dict(next(iter_records(batch)).headers)
+        return None
+    return find_header(next(iter_records(batch)), EXPIRES_HEADER)
 
 
 def has_movable_expiry(headers: Headers) -> bool:
     """Return whether a job expires later if it is held behind the earlier one with its unique key."""
     value = dict(headers).get(EXPIRES_HEADER) or b""
-    return value[:1] == b"0"
+    return value.startswith(b"0") and not value.startswith(b"00")
 
 
 def read_expiry_ms(headers: Headers, timestamp_ms: int) -> float:

@@ -22,7 +22,7 @@ from redbroker.engine.shares.schedules import Schedule
 from redbroker.engine.shares.shares import EXHAUSTED, REJECTED, Acknowledgement, AcquiredRange, ShareLimits
 from redbroker.jobs.batches import BYTES_MAX, HEADERS_MAX, has_key
 from redbroker.jobs.changes import STORE_TIMEOUT_S, QueueChanges
-from redbroker.jobs.expiry import can_expire
+from redbroker.jobs.expiry import can_expire, may_wait_for_predecessor
 from redbroker.jobs.option_rules import check_skip_if_busy
 from redbroker.jobs.origin import Origin, encode_no_result
 from redbroker.jobs.records import NO_OFFSET, UNIQUE_PARTITION, list_priority_topics, parse_function_name, wants_result
@@ -121,7 +121,7 @@ class RedisStore(RedisSets):
     ) -> list[str]:
         """Store jobs as calls of `add` would, and return their results. `data` has their batches, one after another."""
         records = split_waiting_jobs(jobs, data)
-        stored_ids = await self._delayed.add_many(topic, number, self._queue, records, until_start=until_start)
+        stored_ids = await self._add_records(topic, number, records, until_start)
         duplicate_indexes = [index for index, record in enumerate(records) if record.id != stored_ids[index]]
         if duplicate_indexes:
             results = await gather_results(
@@ -135,6 +135,16 @@ class RedisStore(RedisSets):
                 await self._append_up_to(RecordLocation(topic, number, record.id))
                 break
         return stored_ids
+
+    async def _add_records(
+        self, topic: Topic, number: int, records: Sequence[NewRecord], until_start: Sequence[str], ended: str = ""
+    ) -> list[str]:
+        """Store jobs with one script. Return the id of each, or that of the job that has its unique key."""
+        followers = [record for record in records if record.id in until_start]
+        overlapping = [record.id for record in followers if not may_wait_for_predecessor(record.batch)]
+        return await self._delayed.add_many(
+            topic, number, self._queue, records, ended=ended, until_start=until_start, overlapping=overlapping
+        )
 
     async def _append_up_to(self, location: RecordLocation) -> None:
         """Append a due job to the log now, with those before it, so that no later job with its key overtakes it."""
@@ -154,16 +164,14 @@ class RedisStore(RedisSets):
         other_job = await self._load_other_job(record.id, stored_id)
         has_ended = other_job is not None and other_job.has_ended
         if not has_ended and await self._changes.cancel_if_expired(location):  # else neither would run
-            [stored_id] = await self._delayed.add_many(topic, number, self._queue, [record], until_start=until_start)
+            [stored_id] = await self._add_records(topic, number, [record], until_start)
             other_job = await self._load_other_job(record.id, stored_id)
         if other_job and other_job.has_ended and self._changes.belongs_to_queue(other_job):
             if other_job.cancel:
                 # Complete the other job's cancellation first, because that needs the unique key to find the job.
                 keep_ms = Origin.from_state(other_job).keep_ms
                 await self.cancel(topic, number, stored_id, offset=NO_OFFSET, unique=record.unique, keep_ms=keep_ms)
-            [stored_id] = await self._delayed.add_many(
-                topic, number, self._queue, [record], ended=stored_id, until_start=until_start
-            )
+            [stored_id] = await self._add_records(topic, number, [record], until_start, ended=stored_id)
             other_job = await self._load_other_job(record.id, stored_id)
         if other_job is None and stored_id != record.id:
             await self._ensure_status(RecordLocation(topic, number, stored_id, NO_OFFSET, record.unique), record)

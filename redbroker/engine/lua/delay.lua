@@ -11,10 +11,10 @@
 -- before its record is finished.
 --
 -- `until_start` has ids, separated by spaces. These records take their key over from one that a member has begun.
--- They are appended only after that one is finished: see lib/delayed.lua.
+-- They are appended only after that one is finished (see lib/delayed.lua), unless they are also in `overlapping`.
 --
 -- KEYS     state shares held delayed delayed_batches unique free
--- ARGV     topic_id group ended_id until_start
+-- ARGV     topic_id group ended_id until_start overlapping
 -- REST     id due_ms delay_ms unique_key batch
 -- RETURNS  id...
 -- ERRORS   UNKNOWN_TOPIC_OR_PARTITION UNKNOWN_TOPIC_ID
@@ -77,7 +77,8 @@ local function add_record(index, id, due_ms, delay_ms, unique_key, batch)
       local other_id, offset = string.match(entry, '^(%S+) (%-?%d+)')
       local is_taken = other_id and other_id ~= ended_id and (other_id == id or not is_free(tonumber(offset)))
       if is_taken and not takes_over(id, other_id, offset) then return other_id end
-      if is_taken then store_predecessor(state, unique, held, unique_key, offset) end
+      local must_wait = is_taken and not string.find(overlapping, id, 1, true)
+      if must_wait then store_predecessor(state, unique, held, unique_key, offset) end
     end
     new_owners[unique_key] = id
     add_pair(keys_and_entries, unique_key, id .. ' -1')

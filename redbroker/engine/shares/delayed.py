@@ -194,13 +194,14 @@ class Delayed:
         *,
         ended: str = "",
         until_start: Sequence[str] = (),
+        overlapping: Sequence[str] = (),
     ) -> list[str]:
         """Store records as calls of `add` in this order would, and return their results. One script stores them all.
 
         The records whose ids are in `until_start` take their unique key over from a record that a member has begun.
-        They are appended only after the group has finished that record.
+        They are appended only after the group has finished that record, unless they are also in `overlapping`.
         """
-        args: list[Argument] = [topic.hex, group, ended, " ".join(until_start)]
+        args: list[Argument] = [topic.hex, group, ended, " ".join(until_start), " ".join(overlapping)]
         for id, due_ms, delay_ms, unique, batch in records:
             unique_key = unique.encode()
             if len(unique_key) > UNIQUE_KEY_BYTES_MAX:

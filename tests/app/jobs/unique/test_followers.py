@@ -10,6 +10,7 @@ import pytest
 from redbroker import RedBroker, Retry
 from redbroker.engine.log.log import Read
 from redbroker.jobs.emptying import skip_waiting
+from redbroker.jobs.expiry import Expiry
 from redbroker.wire.records import build_batch, iter_records
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -267,6 +268,19 @@ async def test_a_follower_with_a_moved_expiry_keeps_its_value_and_has_a_valid_ch
     records = [record._replace(offset=0) for record in iter_records(batch)]
     checksum_at = 17
     assert batch[checksum_at:] == build_batch(records)[checksum_at:]
+
+
+async def test_a_job_with_an_expiry_of_version_0_10_does_not_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A newer worker or relay stores it. Its expiry could not move, because it may come from a datetime."""
+    build_header = Expiry.build_job_header
+    monkeypatch.setattr(Expiry, "build_job_header", lambda *args, may_follow: build_header(*args, may_follow=False))
+    index = Index()
+    async with index.app.test() as t:
+        await index.update.send("failing")
+        await t.settle()
+        await index.update.options(expires="30s").send("follower")
+        await t.advance("15m")
+    assert index.started == ["failing", "follower", "failing"]
 
 
 async def test_a_follower_keeps_a_delay_of_its_own() -> None:
