@@ -26,7 +26,7 @@ SENT_HEADER = "rb-sent"
 """When a job was sent, in ms since 1970, if it enters its queue later. Its timestamp is the time when it is due."""
 SET_HEADER = "rb-job-set"
 AFTER_SET_HEADER = "rb-after-set"
-"""The id of the set whose final job has sent this job, directly or through other jobs."""
+"""The ids of the sets with a unique key whose final job this record is, or comes from."""
 TIME_LIMITS_HEADER = "rb-time-limits"
 RESERVED_HEADERS = (
     SET_HEADER,

@@ -92,20 +92,24 @@ def describe_record(record: ConsumerRecord, topic: str, group: str, attempt: int
 
 def log_fields() -> dict[str, Any]:
     """Return the fields of the handler or job that runs. Outside of them, there are none."""
+    current = _get_current_fields()
+    return {} if current is None else current.describe(*current.arguments)
+
+
+def _get_current_fields() -> LogFields | None:
+    """Return the `LogFields` of the handler or job that runs, or None outside of them."""
     current = CURRENT.get()
-    if current is None:
-        return {}
     # After the handler has ended, a task that it has started may work for other records, so it gets no fields. A
     # thread, which has no event loop, keeps them: it still runs the same call after `timeout_s`.
-    if current.has_ended and get_running_loop_or_none() is not None:
-        return {}
-    return current.describe(*current.arguments)
+    if current is not None and current.has_ended and get_running_loop_or_none() is not None:
+        return None
+    return current
 
 
 def get_current_record() -> tuple[ConsumerRecord, str, str] | None:
     """Return the record, the topic and the group of the handler or job that runs, or None outside of them."""
-    current = CURRENT.get()
-    if current is None or current.describe is not describe_record or not log_fields():
+    current = _get_current_fields()
+    if current is None or current.describe is not describe_record:
         return None
     record, topic, group, *_ = current.arguments
     return record, topic, group

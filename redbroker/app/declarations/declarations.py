@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
+from redbroker.app.calls.followed_sets import add_followed_sets
 from redbroker.app.calls.hooks import Hooks
 from redbroker.app.sending.sender import Sender
 from redbroker.app.values.encoding import as_bytes, cached_serializer, encode_parts, undeclared_serdes
@@ -50,7 +51,15 @@ class Declarations:
         self.create_database_probe: Callable[[], DatabaseProbe | None] = lambda: None  # for all of `databases`
         self.hooks = Hooks()
         self._topology: Topology | None = None
-        self.sender = Sender(app, config, calls, topics=self.topics, queues=self.queues, to_bytes=self.to_bytes)
+        self.sender = Sender(
+            app,
+            config,
+            calls,
+            topics=self.topics,
+            queues=self.queues,
+            to_bytes=self.to_bytes,
+            add_headers=add_followed_sets,
+        )
 
     @property
     def topology(self) -> Topology:

@@ -7,9 +7,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.base.durations import Duration, to_ms
-from redbroker.base.late_module import LateModule
 from redbroker.client.config import warn_once
 from redbroker.client.errors import DeliveryError, ProducerRecord
 from redbroker.jobs.batches import HEADERS_MAX
@@ -36,11 +34,8 @@ from redbroker.jobs.timetable import list_timetable_warnings
 
 if TYPE_CHECKING:
     from redbroker.app.jobs.options import QueueOptions
-    from redbroker.app.jobs.unique import set_creators
     from redbroker.client.producer.transactions import EncodedRecord
     from redbroker.jobs.records import Priority, UniqueUntil
-else:
-    set_creators = LateModule("redbroker.app.jobs.unique.set_creators")
 
 
 class NotDatetimeError(ValueError, AttributeError):
@@ -135,12 +130,6 @@ def build_time_headers(options: CheckedOptions, now_ms: int, unique_until: Uniqu
     return headers
 
 
-def build_after_set_headers() -> list[tuple[str, str]]:
-    """Return the headers that let a job of the caller take the unique key of the finishing set, as the caller can."""
-    set_ids = "" if CURRENT_CALL.get() is None else set_creators.find_finishing_sets()
-    return [(AFTER_SET_HEADER, set_ids)] if set_ids else []
-
-
 def check_waiting_job(record: EncodedRecord | ProducerRecord, unique: str, *, through_worker: bool = False) -> None:
     """Raise DeliveryError if a delayed or unique job would be rejected: by Redis, or with `through_worker` by a worker.
 
@@ -209,6 +198,8 @@ def check_user_headers(headers: Any) -> Any:
             " Fix: pass on job.headers, not job.record.headers."
         )
     for name in names:
+        if name == AFTER_SET_HEADER:  # a handler passes on the headers of its event
+            continue
         warn_once(
             f"The header {name} is reserved for the job itself, so job.headers does not have it. Fix: give yours"
             " another name."

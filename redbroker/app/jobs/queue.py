@@ -27,7 +27,6 @@ from redbroker.app.jobs.awaited_job import AwaitedJob
 from redbroker.app.jobs.blocking_queue import BlockingQueue
 from redbroker.app.jobs.checked_options import (
     CheckedOptions,
-    build_after_set_headers,
     build_time_headers,
     check_job_options,
     check_waiting_job,
@@ -408,8 +407,7 @@ class Queue(Generic[V]):
             return SentJob(unique)
         if options.start.is_later or unique or result or options.expiry or self.sender.results:
             return await self._send_with_id(value, options, unique_until)
-        job_headers = build_after_set_headers()
-        headers = join_headers(options, job_headers) if has_limits or job_headers else options.headers
+        headers = join_headers(options, []) if has_limits else options.headers
         sent = await self._append_job(options.topic, value, options.key, headers)
         return SentJob(format_record_position(sent.topic, sent.partition, sent.offset))
 
@@ -422,7 +420,7 @@ class Queue(Generic[V]):
         topic, key, _, start, unique, keep_ms, expiry, _ = options
         buffer = self.sender.results
         job_id = new_id() if buffer is None else buffer.new_job_id()
-        job_headers = [(ID_HEADER, job_id), *build_after_set_headers()]
+        job_headers = [(ID_HEADER, job_id)]
         is_later = start.is_later
         if expiry is not None or is_later:
             job_headers += build_time_headers(options, self.sender.clock.now_ms(), unique_until)

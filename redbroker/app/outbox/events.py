@@ -10,12 +10,8 @@ from collections.abc import Iterator
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from redbroker.app.jobs.checked_options import (
-    build_after_set_headers,
-    build_time_headers,
-    check_job_options,
-    join_headers,
-)
+from redbroker.app.calls.followed_sets import add_followed_sets
+from redbroker.app.jobs.checked_options import build_time_headers, check_job_options, join_headers
 from redbroker.app.jobs.plain import build_unsupported_error
 from redbroker.app.jobs.queue import Queue
 from redbroker.app.outbox.job_rows import build_origin, get_unique_key, load_job_state, needs_sending, store_duplicate
@@ -117,7 +113,7 @@ def make_job_event(
         soft_timeout_s=soft_timeout_s,
     )
     now_ms = queue.sender.clock.now_ms()
-    job_headers = [(ID_HEADER, job_id), *build_time_headers(options, now_ms, unique_until), *build_after_set_headers()]
+    job_headers = [(ID_HEADER, job_id), *build_time_headers(options, now_ms, unique_until)]
     if options.keep_ms:
         job_headers.append((RESULT_HEADER, str(options.keep_ms)))
     if options.unique:
@@ -141,6 +137,7 @@ def make_job_event(
 
 def _make_event(event_id: str, topic: str, key: Any, value: bytes | None, headers: Any, **details: Any) -> Event:
     """Return the row for an encoded record. Add the headers with the trace and the event's id, and hash its key."""
+    headers = add_followed_sets(headers)
     key, value, headers, _ = encode_record(topic, key, value, headers, encode_key=None, encode_value=None)
     tracing_api = load_for_sending()
     trace_headers = make_trace_headers(tracing_api) if tracing_api else ()

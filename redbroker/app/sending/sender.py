@@ -63,8 +63,9 @@ class JobQueue(Protocol):
 class Sender:
     """Encodes and sends the records of an app. Its methods run in the app's event loop, which `calls` gives access to.
 
-    app        the `RedBroker`, which topics and contexts show to users
-    to_bytes   encodes key and value as the app declares them for a topic
+    app           the `RedBroker`, which topics and contexts show to users
+    to_bytes      encodes key and value as the app declares them for a topic
+    add_headers   returns the headers of a record with those that the running handler or job passes on
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class Sender:
         topics: Mapping[str, DeclaredTopic],
         queues: Mapping[str, JobQueue],
         to_bytes: Callable[[str, Any, Any], tuple[bytes | None, bytes | None]],
+        add_headers: Callable[[Any], Any],
     ) -> None:
         self.app = app
         self.config = config
@@ -82,6 +84,7 @@ class Sender:
         self.topics = topics
         self.queues = queues
         self.to_bytes = to_bytes
+        self._add_headers = add_headers
         self.schemas = AppSchemas(config.max_block_ms / 1000)
         self.clock = Clock()
         self.reminders = Reminders(log)
@@ -180,6 +183,8 @@ class Sender:
         and RuntimeError if the app does not run.
         """
         is_in_handler = CURRENT_CALL.get() is not None
+        if is_in_handler or is_of_call:
+            headers = self._add_headers(headers)
         outbox_sends = self.outbox_sends if is_in_handler else None
         if outbox_sends is not None:
             return await outbox_sends.add_record(
@@ -225,7 +230,7 @@ class Sender:
         key_bytes, value_bytes = self.to_bytes(topic, key, value)
         if headers:
             warn_of_forwarded_id(self.app, topic, headers)
-        return await self.encode_bytes(topic, value_bytes, key_bytes, headers)
+        return await self.encode_bytes(topic, value_bytes, key_bytes, self._add_headers(headers))
 
     async def encode_bytes(
         self,

@@ -5,12 +5,14 @@ from __future__ import annotations
 import json
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol
 
-from redbroker.app.jobs.checked_options import CheckedOptions, build_after_set_headers, check_waiting_job, join_headers
+from redbroker.app.calls.followed_sets import find_followed_sets
+from redbroker.app.jobs.checked_options import CheckedOptions, check_waiting_job, join_headers
 from redbroker.app.jobs.values.tagged_json import RefusedValue, TagWriter
 from redbroker.app.jobs.waiting_jobs import build_job_batch
 from redbroker.engine.shares.job_sets import SetMember
 from redbroker.engine.shares.results import TTL_MS
-from redbroker.jobs.records import ID_HEADER, RESULT_HEADER, SENT_HEADER, parse_function_name
+from redbroker.jobs.records import AFTER_SET_HEADER, ID_HEADER, RESULT_HEADER, SENT_HEADER, parse_function_name
+from redbroker.jobs.set_ids import FINAL
 
 if TYPE_CHECKING:
     from collections.abc import Mapping
@@ -55,8 +57,9 @@ class NewSetJob(NamedTuple):
             (ID_HEADER, set_id.compute_job_id(token)),
             (RESULT_HEADER, str(self.keep_ms)),
             set_id.build_header(token),
-            *build_after_set_headers(),
         ]
+        if token == FINAL and options.unique:
+            job_headers.append((AFTER_SET_HEADER, find_followed_sets() + set_id.id))
         if options.start.is_later:
             job_headers.append((SENT_HEADER, str(self.sender.clock.now_ms())))
         if options.expiry is not None:

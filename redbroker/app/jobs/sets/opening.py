@@ -8,12 +8,13 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING
 
+from redbroker.app.calls.followed_sets import find_followed_sets
 from redbroker.app.jobs.sets.additions import CreatorAdditions
 from redbroker.app.jobs.sets.job_set import BlockingJobSet, JobSet
 from redbroker.app.jobs.sets.members import send_unsent_members
 from redbroker.app.jobs.sets.set_store import SetStore
 from redbroker.app.jobs.stores import has_only_kafka_apis
-from redbroker.app.jobs.unique.set_creators import find_finishing_sets, name_next_set
+from redbroker.app.jobs.unique.set_creators import name_next_set
 from redbroker.app.sending.handler_call import runs_in_app_loop
 from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import KafkaError
@@ -49,7 +50,7 @@ class OpenSet:
 
     async def __aenter__(self) -> JobSet:
         creator = name_next_set(self._final.identify_call())
-        return await self._open(creator, find_finishing_sets())
+        return await self._open(creator, find_followed_sets())
 
     async def __aexit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -58,7 +59,7 @@ class OpenSet:
 
     def __enter__(self) -> BlockingJobSet:
         creator = name_next_set(self._final.identify_call())
-        return self._calls.run(partial(self._open, creator, find_finishing_sets())).blocking
+        return self._calls.run(partial(self._open, creator, find_followed_sets())).blocking
 
     def __exit__(
         self, error_type: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -66,10 +67,10 @@ class OpenSet:
         self._calls.run(partial(self._leave, has_failed=error is not None))
 
     @runs_in_app_loop
-    async def _open(self, creator: str, finishing_ids: str) -> JobSet:
+    async def _open(self, creator: str, followed_ids: str) -> JobSet:
         """Store the open set, or find the one that has this creator or unique key, and return its handle.
 
-        The caller is the final job of the sets in `finishing_ids`, or comes from it. So it may take their keys.
+        The caller is the final job of the sets in `followed_ids`, or comes from it. So it may take their keys.
         """
         sender = self._sender
         final = self._final
@@ -87,7 +88,7 @@ class OpenSet:
             creator=creator,
             unique=hash_to_id("unique", final.options.unique) if final.options.unique else "",
             keep_ms=final.keep_ms,
-            follows=finishing_ids if final.options.unique else None,
+            follows=followed_ids if final.options.unique else None,
         )
         is_new = stored_id == self._set_id.id
         self._additions = CreatorAdditions(is_new=is_new)

@@ -1,4 +1,4 @@
-"""Names the creator of a job set, so that its retry finds its set, and says which set the caller comes after."""
+"""Names the creator of a job set, so that its retry finds its set."""
 
 from __future__ import annotations
 
@@ -10,11 +10,7 @@ from redbroker.app.retries import find_earlier_attempts, format_origin
 from redbroker.app.sending.handler_call import CURRENT_CALL, HandlerCall
 from redbroker.base.resent_header import read_original_position
 from redbroker.base.types import ConsumerRecord
-from redbroker.jobs.records import AFTER_SET_HEADER, GENERATED_ID, find_header
-from redbroker.jobs.set_ids import FINAL, hash_to_id, read_set_header
-
-FOLLOWED_SETS_MAX = 4
-"""A chain can have several sets in each round. So many ids fit into `follows` of `Calls.open_set`."""
+from redbroker.jobs.set_ids import hash_to_id
 
 
 def name_next_set(final_call: bytes) -> str:
@@ -37,21 +33,6 @@ def name_next_set(final_call: bytes) -> str:
     name = hash_to_id(group, *origins, final_call)
     call.set_counts[name] += 1
     return hash_to_id(name, call.set_counts[name])
-
-
-def find_finishing_sets() -> str:
-    """Return the joined ids of the last sets whose final job is the caller or has led to it, or an empty string."""
-    call = CURRENT_CALL.get()
-    current = None if call is None else _find_record(call)
-    if current is None or not current[0].headers:
-        return ""
-    record = current[0]
-    set_ids = GENERATED_ID.findall((find_header(record, AFTER_SET_HEADER) or b"").decode(errors="replace"))
-    if membership := read_set_header(record):
-        set_id, token = membership
-        if token == FINAL:
-            set_ids.append(set_id.id)
-    return "".join(set_ids[-FOLLOWED_SETS_MAX:])
 
 
 def _find_origin(record: ConsumerRecord, topic: str) -> bytes:

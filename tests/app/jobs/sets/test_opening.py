@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from redbroker import JobError, RedBroker, Retry
+from redbroker import Context, JobError, RedBroker, Retry
 from redbroker.jobs.changes import QueueChanges
 from redbroker.jobs.emptying import skip_waiting
 from tests.app.jobs.sets.test_job_set import LONG_AGO, Scanner
@@ -177,3 +177,68 @@ async def test_a_chain_of_sets_with_one_key_can_lead_through_another_set(valkey:
     async with app:
         await fetch.send(0)
         await until(lambda: pages == [0, 1, 2, 3, 4, 5], timeout_s=20)
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("way", ["result", "transaction", "passed headers", "job with passed headers"])
+async def test_a_chain_of_sets_with_one_key_can_lead_through_handlers(
+    valkey: Server, caplog: pytest.LogCaptureFixture, way: str
+) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("sync", drain_s=0)
+    stored = app.topic("stored", value=str)
+    checked = app.topic("checked", value=str)
+    opened = {}
+
+    @queue.function
+    async def finish(is_first: bool) -> None:
+        if is_first:
+            await until(lambda: "outside" in opened)
+            await stored.send("final")
+            await asyncio.sleep(600)
+
+    @queue.function
+    async def open_next(sender: str) -> None:
+        opened[sender] = (await open_set(finish, False)).is_new
+
+    @stored.subscribe(group="check", to=checked, exactly_once=way == "transaction")
+    async def check(sender: str, context: Context) -> str | None:
+        if way == "passed headers":
+            await checked.send(sender, headers=context.record.headers)
+        elif way == "job with passed headers":
+            await open_next.options(headers=context.record.headers).send(sender)
+        else:
+            return sender
+        return None
+
+    @checked.subscribe(group="open")
+    async def handle(sender: str, context: Context) -> None:
+        assert len(context.record.headers) == (sender == "final")
+        await open_next(sender)
+
+    async with app:
+        await open_set(finish, True)
+        await stored.send("outside")
+        await until(lambda: "final" in opened)
+        assert opened == {"outside": False, "final": True}
+        assert "WARNING" not in caplog.text
+
+
+async def test_the_events_of_a_set_without_a_key_get_no_header() -> None:
+    app = RedBroker()
+    stored = app.topic("stored", value=str)
+    headers = []
+
+    @app.queue("sync").function
+    async def finish() -> None:
+        await stored.send("final")
+
+    @stored.subscribe(group="check")
+    async def check(sender: str, context: Context) -> None:
+        headers.append(list(context.record.headers))
+
+    async with app.test() as t:
+        async with finish.open_set():
+            pass
+        await t.settle()
+    assert headers == [[]]
