@@ -56,7 +56,7 @@ from redbroker.base.earlier_names import get_earlier_logger_name
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.base.late_module import LateModule
 from redbroker.base.types import format_record_position
-from redbroker.engine.metadata.configs import DLQ, KEEP, default_dlq_name
+from redbroker.engine.metadata.configs import DLQ, DLQ_TRUSTED, KEEP, default_dlq_name
 from redbroker.engine.shares.delayed import RecordLocation, new_id
 from redbroker.engine.shares.results import TTL_MS
 from redbroker.jobs.changes import STORE_TIMEOUT_S
@@ -627,19 +627,24 @@ class Queue(Generic[V]):
         }
         if missing_configs:
             await call_with_retries(lambda: store.set_configs(missing_configs), STORE_TIMEOUT_S)
-        await self._store_dlq(stored_configs.get(DLQ, ""))
+        await self._store_dlq(stored_configs)
 
-    async def _store_dlq(self, stored_dlq: str) -> None:
+    async def _store_dlq(self, stored_configs: Mapping[str, str]) -> None:
         """Store a dead-letter topic that has not the default name. Only a process that runs jobs replaces another."""
         dlq = self.options.dlq
         if dlq is None or dlq == default_dlq_name(self.name):
             dlq = ""
-        if dlq == stored_dlq or (stored_dlq and not self.workers):
+        stored_dlq = stored_configs.get(DLQ, "")
+        is_stored = dlq == stored_dlq and stored_configs.get(DLQ_TRUSTED) != "false"
+        if is_stored or (stored_dlq and not self.workers):
             return
+        configs = {DLQ: dlq}
+        if DLQ_TRUSTED in stored_configs:
+            configs[DLQ_TRUSTED] = "true"  # a worker checks the permission
         try:
-            await call_with_retries(lambda: self._waiting_jobs.store.set_configs({DLQ: dlq}), STORE_TIMEOUT_S)
+            await call_with_retries(lambda: self._waiting_jobs.store.set_configs(configs), STORE_TIMEOUT_S)
         except KafkaError as error:
-            if error.code not in (ErrorCode.TOPIC_AUTHORIZATION_FAILED, ErrorCode.GROUP_AUTHORIZATION_FAILED):
+            if error.code is not ErrorCode.GROUP_AUTHORIZATION_FAILED:
                 raise
             log.warning("Queue %s: dlq= has no effect on Kafka clients and commands. %s", self.name, error.message)
 

@@ -23,7 +23,7 @@ from redbroker.broker.requests.config_resources import (
     require_config_permission,
 )
 from redbroker.broker.requests.pacing import iterate_in_turns
-from redbroker.engine.metadata.configs import DLQ, KEEP
+from redbroker.engine.metadata.configs import DLQ, DLQ_TRUSTED, KEEP
 from redbroker.security.permissions import Permission
 from redbroker.settings.kafka_configs.tables import BROKER_CONFIGS, GROUP_CONFIGS, TOPIC_CONFIGS
 from redbroker.settings.kafka_configs.types import Config
@@ -78,7 +78,7 @@ async def alter_resources(request: Any, response_struct: Struct, plan_changes: P
             changes = plan_changes(resource, current)
             if resource.resource_type == ConfigResourceType.GROUP:
                 await require_keep_permission(resource.resource_name, changes, current, ctx)
-                require_dlq_permission(changes, current, ctx)
+                changes = add_dlq_trust(changes, current, ctx)
             if request.validate_only:
                 await store_changes(changes.set, changes.unset, validate_only=True)
             else:
@@ -109,14 +109,28 @@ async def require_keep_permission(
         ctx.require(Permission.ALTER_CONFIGS_TOPIC, topic_name)
 
 
-def require_dlq_permission(changes: ConfigChanges, current: CurrentConfigs, ctx: RequestContext) -> None:
-    """Raise TOPIC_AUTHORIZATION_FAILED if the client names a dead-letter topic that it may neither create nor write to.
+def add_dlq_trust(changes: ConfigChanges, current: CurrentConfigs, ctx: RequestContext) -> ConfigChanges:
+    """Return the changes of a group with `DLQ_TRUSTED`: whether the client may use the dead-letter topic that it names.
 
-    Otherwise a member with more permissions would copy this client's jobs there.
+    Otherwise a member with more permissions would copy this client's jobs there. The name is stored in each case,
+    because a service that only sends jobs names the topic, too.
     """
-    topic_name = changes.set.get(DLQ)
-    if topic_name and topic_name != current.overrides.get(DLQ) and not may_create(topic_name, ctx):
-        ctx.require(Permission.WRITE_TOPIC, topic_name)
+    before = current.overrides
+    after = {name: value for name, value in before.items() if name not in changes.unset} | changes.set
+    if DLQ not in changes.set and after.get(DLQ_TRUSTED) == before.get(DLQ_TRUSTED):
+        return changes
+    topic_name = after.get(DLQ)
+    was_trusted = topic_name == before.get(DLQ) and before.get(DLQ_TRUSTED) != "false"
+    if topic_name and not was_trusted and not may_fill(topic_name, ctx):
+        return changes._replace(set=changes.set | {DLQ_TRUSTED: "false"})
+    if DLQ_TRUSTED in before and DLQ_TRUSTED not in changes.set:
+        return changes._replace(unset=[*changes.unset, DLQ_TRUSTED])
+    return changes
+
+
+def may_fill(topic_name: str, ctx: RequestContext) -> bool:
+    """Return whether the client may create a topic with this name, or write to it."""
+    return may_create(topic_name, ctx) or ctx.allows(Permission.WRITE_TOPIC, topic_name, quiet=True)
 
 
 def may_create(topic_name: str, ctx: RequestContext) -> bool:

@@ -36,6 +36,8 @@ PAUSED = "queue.paused"
 """The group config that is "true" while the members of a share group get no records."""
 DLQ = "queue.dlq"
 """The group config with the name of a job queue's dead-letter topic."""
+DLQ_TRUSTED = "queue.dlq.trusted"
+"""The group config that is "false" if `DLQ` comes from a client without a permission on that topic."""
 QUEUE_CONFIGS = {
     "share.auto.offset.reset": "earliest",
     "share.partition.max.record.locks": "10000",

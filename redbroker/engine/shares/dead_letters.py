@@ -7,7 +7,7 @@ A dead letter goes to the partition with the number of its record, and says in i
 are copied if the group wants it, with the record's headers. A cancelled job of a queue gets no dead letter.
 
 A job queue can name any topic in `queue.dlq`. Unless Kafka's rules admit that topic, the caller needs the permission to
-write to it. Otherwise the jobs stay for another caller.
+write to it, and the name must be trusted. Otherwise the jobs stay for another caller.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 from redbroker.base.background import TaskSet
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.engine.log.log import Append, Read
-from redbroker.engine.metadata.configs import DLQ, default_dlq_name
+from redbroker.engine.metadata.configs import DLQ, DLQ_TRUSTED, default_dlq_name
 from redbroker.engine.shares.shares import EXHAUSTED
 from redbroker.wire.records import HEADER_BYTES, Record, build_batch, iter_records, read_header
 
@@ -99,11 +99,18 @@ class DeadLetters:
         kafka_target = await self._find_kafka_target(group, settings)
         if not name:
             return kafka_target
-        queue_target = await self._topics.find(name) if may_write(name) else None
+        is_trusted = configs.get(DLQ_TRUSTED) != "false"
+        queue_target = await self._topics.find(name) if is_trusted and may_write(name) else None
         if not isinstance(kafka_target, str):
             # The default name is left over from before the queue had `dlq=`. Another one is an operator's choice.
             is_chosen = configs.get("errors.deadletterqueue.topic.name") not in (None, default_dlq_name(group))
             return kafka_target if is_chosen or queue_target is None else queue_target
+        if not is_trusted:
+            raise KafkaError(
+                ErrorCode.TOPIC_AUTHORIZATION_FAILED,
+                f"A client without a permission on the topic {name!r:.260} has named it in {DLQ}. Fix: if the name is"
+                f" right, set the group config {DLQ_TRUSTED} to true, as a user with Write on that topic.",
+            )
         if queue_target is None:
             raise KafkaError(
                 ErrorCode.TOPIC_AUTHORIZATION_FAILED,

@@ -1092,6 +1092,14 @@ GROUP_CONFIGS: Mapping[str, Config] = {
             " sets this.",
         ),
         _define_group_config(
+            "queue.dlq.trusted",
+            BOOLEAN,
+            default="true",
+            check=check_boolean,
+            documentation="Only in RedBroker: whether workers copy jobs to queue.dlq. It is false if the client that"
+            " has changed one of these two configs last had neither Create nor Write on that topic.",
+        ),
+        _define_group_config(
             "queue.keep.ms",
             LONG,
             default=-1,

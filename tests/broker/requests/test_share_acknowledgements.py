@@ -9,7 +9,7 @@ import pytest
 from redbroker import RedBroker
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import incremental_alter_configs
-from redbroker.engine.metadata.configs import DLQ, QUEUE_CONFIGS
+from redbroker.engine.metadata.configs import DLQ, DLQ_TRUSTED, QUEUE_CONFIGS
 from tests.broker.api.test_share_fetch import REJECT, Member, put
 from tests.support.queue_calls import Operation, PermissionType, ResourceType, Team
 from tests.support.servers import Server
@@ -64,14 +64,62 @@ async def test_only_the_choice_of_an_operator_comes_first(worker: DirectWorker, 
     await until(lambda: count_records(worker, target))
 
 
-async def test_a_team_names_only_its_own_topic(worker: DirectWorker) -> None:
-    shop = await Team.of(worker, "shop")
+async def change_config(team: Team, name: str, value: str | None) -> None:
+    """Set a config of the queue, or with None delete it."""
     api = incremental_alter_configs.API
-    for name, code in (("bank.failed", ErrorCode.TOPIC_AUTHORIZATION_FAILED), ("shop.failed", ErrorCode.NONE)):
-        config = api.request.struct("resources.configs")(DLQ, 0, name)
-        group = api.request.struct("resources")(32, "shop.jobs", [config])
-        response = await shop.worker.send(api, 1, resources=[group])
-        assert response.responses[0].error_code == code
+    config = api.request.struct("resources.configs")(name, int(value is None), value)
+    group = api.request.struct("resources")(32, "shop.jobs", [config])
+    response = await team.worker.send(api, 1, resources=[group])
+    assert response.responses[0].error_code == ErrorCode.NONE
+
+
+@pytest.mark.parametrize(
+    ("changes", "is_trusted"),
+    [
+        ([(DLQ, "shop.failed")], True),
+        ([(DLQ, "common.failed")], True),  # as it was
+        ([(DLQ, "bank.failed")], False),
+        ([(DLQ, "bank.failed"), (DLQ, "bank.failed")], False),
+        ([(DLQ, "bank.failed"), (DLQ_TRUSTED, "true")], False),
+        ([(DLQ, "bank.failed"), (DLQ_TRUSTED, None)], False),
+        ([(DLQ, "bank.failed"), (DLQ, "shop.failed")], True),
+    ],
+)
+async def test_a_team_is_trusted_only_with_its_own_topic(worker: DirectWorker, changes: Any, is_trusted: bool) -> None:
+    shop = await Team.of(worker, "shop")
+    configs = worker.engine.topics.configs
+    await configs.change_group("shop.jobs", {DLQ: "common.failed"})
+    for name, value in changes:
+        await change_config(shop, name, value)
+    assert configs.get_dead_letter_topic("shop.jobs") == dict(changes)[DLQ]
+    assert (configs.get_group_configs("shop.jobs").get(DLQ_TRUSTED) != "false") == is_trusted
+
+
+@pytest.mark.slow
+async def test_a_job_waits_until_the_name_is_trusted(worker: DirectWorker, caplog: pytest.LogCaptureFixture) -> None:
+    shop = await Team.of(worker, "shop")
+    await worker.topic("bank.failed")
+    await change_config(shop, DLQ, "bank.failed")
+    await shop._acl(ResourceType.TOPIC, "bank.failed", Operation.WRITE, PermissionType.ALLOW)
+    member = await reject_job(worker, shop, {})
+
+    async def fetch_and_count() -> int:
+        assert not await member.acquire(group_id="shop.jobs")
+        return await count_records(worker, "bank.failed")
+
+    await until(lambda: "set the group config queue.dlq.trusted to true" in caplog.text)
+    assert not await fetch_and_count()
+    await change_config(shop, DLQ_TRUSTED, "true")
+    await until(fetch_and_count)
+
+
+async def test_the_process_that_runs_the_jobs_confirms_the_name(valkey: Server) -> None:
+    async with RedBroker(valkey.url) as other:
+        await other.connection.engine.topics.configs.change_group("jobs", {DLQ: "failed", DLQ_TRUSTED: "false"})
+    app = RedBroker(valkey.url)
+    app.queue("jobs", value=int, dlq="failed").worker(lambda number: None)
+    async with app:
+        assert app.connection.engine.topics.configs.get_group_configs("jobs")[DLQ_TRUSTED] == "true"
 
 
 async def test_the_stored_name_follows_the_process_that_runs_the_jobs(valkey: Server) -> None:
