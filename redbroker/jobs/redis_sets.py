@@ -81,6 +81,12 @@ class RedisSets:
     async def find_member(self, topic: Topic, id: str, token: str) -> MemberStatus:
         return await self._engine.job_sets.find_member(topic, id, token)
 
+    async def take_final_turn(self, topic: Topic, id: str) -> bool:
+        holder_id = await self._engine.job_sets.take_final_turn(topic, id)
+        if holder_id != id and await self._has_final_ended(topic, holder_id):
+            holder_id = await self._engine.job_sets.take_final_turn(topic, id, ended_id=holder_id)
+        return holder_id == id
+
     async def end_member(self, topic: Topic, id: str, token: str, outcome: MemberOutcome, data: bytes) -> None:
         is_complete = await self._engine.job_sets.end_member(topic, id, token, outcome, data)
         if is_complete:

@@ -463,6 +463,9 @@ class Calls(Protocol):
     async def find_member(self, topic: Topic, id: Id, token: Digest) -> MemberStatus:
         """Return whether a member should still run."""
 
+    async def take_final_turn(self, topic: Topic, id: Id) -> bool:
+        """Return whether the final job may start: no other one with the set's unique key runs, or awaits a retry."""
+
     async def end_member(self, topic: Topic, id: Id, token: Digest, outcome: MemberOutcome, data: bytes) -> None:
         """Store the outcome of a member, with its result `data`. If it was the last one, send the final job.
 

@@ -34,6 +34,7 @@ CALL_PERMISSIONS: dict[str, Sequence[Permission]] = {
     **dict.fromkeys(("open_set", "add_members", "close_set", "read_unsent", "mark_sent"), SENDER_PERMISSIONS),
     **dict.fromkeys(("read_set", "read_members"), READER_PERMISSIONS),
     **dict.fromkeys(("cancel_set", "find_member", "end_member", "take_due_sets"), MEMBER_PERMISSIONS),
+    "take_final_turn": MEMBER_PERMISSIONS,
 }
 
 

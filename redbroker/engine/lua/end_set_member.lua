@@ -15,6 +15,7 @@ local set = load_set(sets, id)
 if not set then return 0 end
 if #result <= SMALL_BYTES then allow_when_full(sets) end
 if token == '' then
+  free_name(sets, id, '>' .. set.unique)
   if set.state == 'finished' and outcome ~= 'failed' then set_due(set_times, id, clock() + set.keep_ms) end
   return 0
 end

@@ -37,6 +37,7 @@ SCRIPT_KEYS = {
     "find_set_member": ("sets",),
     "end_set_member": ("sets", "set_members", "set_times"),
     "finish_set": ("sets", "set_times", "shares", "delayed", "delayed_batches", "unique"),
+    "take_final_turn": ("sets",),
     "cancel_set": ("sets", "set_times", "schedules"),
     "take_due_sets": ("sets", "set_members", "set_times"),
     "read_set_members": ("sets", "set_members"),
@@ -197,6 +198,11 @@ class JobSets:
     async def finish(self, topic: Topic, id: str, batch: bytes) -> bool:
         """Send `batch` as the final job if all members have ended. Return whether this call has done that."""
         return bool(await self._write(topic, "finish_set", id, make_lookup_key(id), batch, UNFINISHED_MS))
+
+    async def take_final_turn(self, topic: Topic, id: str, ended_id: str = "") -> str:
+        """Return `id` if its final job may run, or else the id of the set with the same key whose final job does."""
+        holder_id: bytes = await self._run(topic, "take_final_turn", id, ended_id)
+        return holder_id.decode()
 
     async def cancel(self, topic: Topic, id: str) -> bool:
         """Mark a set as cancelled, or discard an open one. Return False if it is unknown, or has ended by itself."""

@@ -134,6 +134,7 @@ class RemoteStore:
     read_members = forward_to_worker(Calls.read_members)
     cancel_set = forward_to_worker(Calls.cancel_set)
     find_member = forward_to_worker(Calls.find_member)
+    take_final_turn = forward_to_worker(Calls.take_final_turn)
     end_member = forward_to_worker(Calls.end_member)
     take_due_sets = forward_to_worker(Calls.take_due_sets)
     _cancel_unique = forward_to_worker(Calls.cancel_unique)

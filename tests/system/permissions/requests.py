@@ -75,6 +75,7 @@ CALLS = [
     Call("read_members", to_read(QUEUE), job="running_set", changes=False),
     Call("cancel_set", WORK, job="running_set"),
     Call("find_member", WORK, job="running_set", changes=False),
+    Call("take_final_turn", WORK, job="running_set", changes=False),
     Call("end_member", WORK, job="running_set"),
     Call("take_due_sets", WORK),
 ]

@@ -18,6 +18,8 @@ from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise
 from redbroker.base.folded_log import Reminders
 from redbroker.base.resent_header import is_resent
 from redbroker.engine.log.log import gather_results
+from redbroker.jobs.expiry import read_expiry_ms
+from redbroker.jobs.records import AFTER_SET_HEADER, find_header
 from redbroker.jobs.set_ids import FINAL, SetId, read_set_header
 from redbroker.jobs.store import JOBS_PER_CALL_MAX
 
@@ -75,9 +77,10 @@ class SetKeeper:
             return "unfinished"
 
     async def find_final_delay_ms(self, record: ConsumerRecord) -> int:
-        """Return for how long a job should go back to its queue, because it is a final job whose set is being repaired.
+        """Return for how long a job should go back to its queue, because it is a final job that waits for a redrive.
 
-        That is 0 for any other job, and if the set is gone or may not be read.
+        It waits for redriven members, and takes turns with the other final jobs of its unique key. The delay is 0
+        for any other job, and if the set is gone or may not be read.
         """
         membership = read_set_header(record)
         if membership is None:
@@ -86,14 +89,18 @@ class SetKeeper:
         if token != FINAL:
             return 0
         store = SetStore(self._sender, set_id, timeout_s=math.inf)
+        now_ms = self._sender.clock.now_ms()
+        delay_ms = max(FINAL_DELAY_MS_MIN, min(FINAL_DELAY_MS_MAX, (now_ms - record.timestamp_ms) // 4))
         try:
-            if not await store.retry(partial(self._check_repairs, store)):
+            if await store.retry(partial(self._check_repairs, store)):
+                return delay_ms
+            if await self._take_turn(store, record):
                 return 0
         except KafkaError as error:
             self._log_error(error)
             return 0
-        age_ms = self._sender.clock.now_ms() - record.timestamp_ms
-        return max(FINAL_DELAY_MS_MIN, min(FINAL_DELAY_MS_MAX, age_ms // 4))
+        would_expire = now_ms + 2 * delay_ms > read_expiry_ms(record.headers, record.timestamp_ms)
+        return 0 if would_expire else delay_ms  # the redrive of an old set must not cost the result of a new one
 
     async def report_end(self, record: ConsumerRecord) -> None:
         """Report the end of a job to its set, if it has one. After an error, a later check does that."""
@@ -168,6 +175,17 @@ class SetKeeper:
                     raise
                 await self._check_members(store, "unsent", cancels=True)  # a full Redis must not prevent a cancel
         return await self._check_members(store, "sent", cancels=cancels)
+
+    async def _take_turn(self, store: SetStore, final_job: ConsumerRecord) -> bool:
+        """Return whether no other final job with the same unique key is under way. Raises KafkaError."""
+        if find_header(final_job, AFTER_SET_HEADER) != store.set_id.id.encode():
+            return True  # it has no key, or continues a chain, whose earlier final jobs may be waiting for it
+        try:
+            return await store.run(store.calls.take_final_turn)
+        except KafkaError as error:
+            if error.code is not ErrorCode.UNSUPPORTED_VERSION:
+                raise
+            return True  # a worker of 0.10.0
 
     async def _check_repairs(self, store: SetStore) -> bool:
         """Update a finished set. Return whether a redriven member waits or runs, or a job that one has added."""

@@ -12,6 +12,7 @@
 --   <id>=<number>    "<outcome> <result>" of a member that has ended
 --   @<name>          the id of the closed set that has this creator, or of the running one that has this unique key
 --   @!<unique key>   the id of the last finished set with this key. It has the key while its final job waits or runs
+--   @><unique key>   the id of the set with this key whose final job has the turn: see take_final_turn.lua
 --
 -- `set_members` has "<id><UNSENT or SENT><number, 10 digits>" for each member that has not ended, all with the score 0.
 -- `set_times` has the ids, scored by the time when a running set is checked next, or when another one is deleted.
@@ -85,5 +86,6 @@ local function discard_set(sets, set_times, id, set)
   store_set(sets, id, set)
   free_name(sets, id, set.creator)
   free_name(sets, id, '!' .. set.unique)
+  free_name(sets, id, '>' .. set.unique)
   set_due(set_times, id, 0)
 end

@@ -8,8 +8,11 @@ from typing import Any
 import pytest
 
 from redbroker import Context, JobError, RedBroker, Retry
+from redbroker.app.jobs.sets.keeper import SetKeeper
 from redbroker.jobs.changes import QueueChanges
 from redbroker.jobs.emptying import skip_waiting
+from redbroker.operations.dead_letters.resending import Selection, resend
+from redbroker.operations.dead_letters.senders import RedisSender
 from tests.app.jobs.sets.test_job_set import LONG_AGO, Scanner
 from tests.support.remote_engines import redirect
 from tests.support.servers import Server
@@ -242,3 +245,49 @@ async def test_the_events_of_a_set_without_a_key_get_no_header() -> None:
             pass
         await t.settle()
     assert headers == [[]]
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize(
+    ("case", "expected"),
+    [
+        ("the newer final job runs", "+new -new +old -old"),
+        ("the newer members run", "+old -old +new -new"),
+        ("both have failed", "+old -old +new -new"),
+        ("no end is reported", "+old -old +new -new"),
+        ("the newer one would expire", "+old +new -old -new"),
+        ("another key", "+new +old -new -old"),
+    ],
+)
+async def test_a_redriven_final_job_takes_turns_with_a_newer_one(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, case: str, expected: str
+) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("exports", retry=Retry(attempts=1))
+    failing = {"old", "new"} if case == "both have failed" else {"old"}
+    steps = []
+    if case == "no end is reported":
+        monkeypatch.setattr(SetKeeper, "report_end", lambda *args: asyncio.sleep(0))
+
+    @queue.function
+    async def write_part() -> None:
+        await asyncio.sleep(3 if case in ("the newer members run", "the newer one would expire") else 0)
+
+    @queue.function(expires="4s" if case == "the newer one would expire" else None)
+    async def join(name: str) -> None:
+        assert name not in failing
+        steps.append(f"+{name}")
+        await asyncio.sleep(10)
+        steps.append(f"-{name}")
+
+    async with app:
+        with pytest.raises(JobError):
+            await (await open_set(join, "old")).final.result()
+        async with join.options(unique="b" if case == "another key" else "a").open_set("new") as newer:
+            await newer.add(write_part)
+        await asyncio.sleep(1)
+        failing.clear()
+        dead_letters: Any = app.connection.engine.topics.get("exports.dlq")
+        await resend(RedisSender(app.connection, dead_letters), Selection())
+        await asyncio.sleep(30)
+    assert " ".join(steps) == expected
