@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from redbroker.app.calls.attempt_errors import release_after_attempt
 from redbroker.app.calls.batch_spans import open_batch_span
+from redbroker.app.calls.followed_sets import read_followed_sets
 from redbroker.app.calls.handler import Arguments, Handler, InChild
 from redbroker.app.calls.log_fields import LogFields, describe_record
 from redbroker.app.calls.threads import Threads
@@ -100,6 +101,8 @@ class Chain:
         )
         errors: list[BaseException] = []
         fields = LogFields(describe_record, record, self._topic, self._group, job_attempt)
+        if batch:
+            fields.followed_sets = read_followed_sets(batch)
         fields.begin(errors if self._failures is None else None)  # a test keeps them whole
         is_collected = False
         try:

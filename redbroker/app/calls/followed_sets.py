@@ -9,28 +9,41 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from redbroker.app.calls.log_fields import get_current_record
+from redbroker.app.calls.log_fields import describe_record, get_current_fields
 from redbroker.app.calls.processes.sends import ChildCall
 from redbroker.app.sending.handler_call import CURRENT_CALL
-from redbroker.jobs.records import AFTER_SET_HEADER, GENERATED_ID, find_header
+from redbroker.base.types import ConsumerRecord
+from redbroker.jobs.records import AFTER_SET_HEADER, GENERATED_ID
 
 FOLLOWED_SETS_MAX = 4
 """A chain can have several sets in each round. So many ids fit into `follows` of `Calls.open_set`."""
+ANY_SET = "*"
+"""In place of the ids, after a batch with records of several chains. Their ids could be too many for a header."""
 
 
 def find_followed_sets() -> str:
     """Return the joined ids of the last sets whose final job is the caller or has led to it, or an empty string."""
     call = CURRENT_CALL.get()
     if isinstance(call, ChildCall):
-        record = call.context.record
-    elif current := get_current_record():
-        record = current[0]
-    else:
+        return read_followed_sets([call.context.record])
+    fields = get_current_fields()
+    if fields is None or fields.describe is not describe_record:
         return ""
-    header = find_header(record, AFTER_SET_HEADER)
-    if not header:
+    record = fields.arguments[0]
+    if fields.followed_sets or not record.headers:
+        return fields.followed_sets
+    return read_followed_sets([record])
+
+
+def read_followed_sets(records: Iterable[ConsumerRecord]) -> str:
+    """Return the joined ids of the last sets that the records come from, `ANY_SET`, or an empty string."""
+    headers = {value for record in records for name, value in record.headers if name == AFTER_SET_HEADER and value}
+    if not headers:
         return ""
-    set_ids = GENERATED_ID.findall(header.decode(errors="replace"))
+    header = next(iter(headers)).decode(errors="replace")
+    if len(headers) > 1 or ANY_SET in header:
+        return ANY_SET
+    set_ids = GENERATED_ID.findall(header)
     return "".join(set_ids[-FOLLOWED_SETS_MAX:])
 
 

@@ -40,13 +40,15 @@ class LogFields:
     """Within `with`, log records have the fields that `describe(*arguments)` returns. Tasks inherit them.
 
     It also carries the `errors` of `attempt_errors.py`, because a second context variable would slow down each call.
+    For a batch, whose fields name only the first record, `followed_sets` has those of all: see `followed_sets.py`.
     """
 
-    __slots__ = ("_token", "arguments", "describe", "errors", "has_ended")
+    __slots__ = ("_token", "arguments", "describe", "errors", "followed_sets", "has_ended")
 
     def __init__(self, describe: Callable[..., dict[str, Any]], *arguments: Any) -> None:
         self.describe = describe
         self.arguments = arguments
+        self.followed_sets = ""
         self.has_ended = False
 
     def begin(self, errors: list[BaseException] | None) -> None:
@@ -92,11 +94,11 @@ def describe_record(record: ConsumerRecord, topic: str, group: str, attempt: int
 
 def log_fields() -> dict[str, Any]:
     """Return the fields of the handler or job that runs. Outside of them, there are none."""
-    current = _get_current_fields()
+    current = get_current_fields()
     return {} if current is None else current.describe(*current.arguments)
 
 
-def _get_current_fields() -> LogFields | None:
+def get_current_fields() -> LogFields | None:
     """Return the `LogFields` of the handler or job that runs, or None outside of them."""
     current = CURRENT.get()
     # After the handler has ended, a task that it has started may work for other records, so it gets no fields. A
@@ -108,7 +110,7 @@ def _get_current_fields() -> LogFields | None:
 
 def get_current_record() -> tuple[ConsumerRecord, str, str] | None:
     """Return the record, the topic and the group of the handler or job that runs, or None outside of them."""
-    current = _get_current_fields()
+    current = get_current_fields()
     if current is None or current.describe is not describe_record:
         return None
     record, topic, group, *_ = current.arguments

@@ -8,7 +8,7 @@ from functools import partial
 from types import TracebackType
 from typing import TYPE_CHECKING
 
-from redbroker.app.calls.followed_sets import find_followed_sets
+from redbroker.app.calls.followed_sets import ANY_SET, find_followed_sets
 from redbroker.app.jobs.sets.additions import CreatorAdditions
 from redbroker.app.jobs.sets.job_set import BlockingJobSet, JobSet
 from redbroker.app.jobs.sets.members import send_unsent_members
@@ -88,7 +88,7 @@ class OpenSet:
             creator=creator,
             unique=hash_to_id("unique", final.options.unique) if final.options.unique else "",
             keep_ms=final.keep_ms,
-            follows=followed_ids if final.options.unique else None,
+            follows=followed_ids if final.options.unique and followed_ids != ANY_SET else None,
         )
         is_new = stored_id == self._set_id.id
         self._additions = CreatorAdditions(is_new=is_new)

@@ -291,3 +291,45 @@ async def test_a_redriven_final_job_takes_turns_with_a_newer_one(
         await resend(RedisSender(app.connection, dead_letters), Selection())
         await asyncio.sleep(30)
     assert " ".join(steps) == expected
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("way", ["in the batch", "after its results", "through a worker"])
+@pytest.mark.parametrize("keys", ["a", "abcdef"])
+async def test_each_chain_in_a_batch_continues(
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, keys: str, way: str
+) -> None:
+    if way == "through a worker":
+        redirect(monkeypatch, valkey, kafka=None)
+    app = RedBroker(valkey.url)
+    stored = app.topic("stored", value=str, partitions=1)
+    checked = app.topic("checked", value=str)
+    opened = []
+
+    @app.queue("sync", drain_s=0).function
+    async def finish(key: str) -> None:
+        if key:
+            await stored.send(key)
+            await asyncio.sleep(600)
+
+    @checked.subscribe(group="open")
+    async def open_next(key: str) -> None:
+        async with finish.options(unique=key).open_set("") as job_set:
+            opened.append(job_set.is_new)
+
+    @stored.subscribe(group="check", batch=len(keys) + 1, batch_wait="5s", to=checked)
+    async def check(batch: list[str]) -> list[Any]:
+        assert len(batch) == len(keys) + 1
+        if way == "after its results":
+            return batch
+        for key in batch:
+            await open_next(key)
+        return [None] * len(batch)
+
+    async with app:
+        await stored.send("outside")
+        for key in keys:
+            async with finish.options(unique=key).open_set(key):
+                pass
+        await until(lambda: len(opened) == len(keys) + 1)
+    assert all(opened)
