@@ -636,7 +636,7 @@ class Queue(Generic[V]):
             dlq = ""
         stored_dlq = stored_configs.get(DLQ, "")
         is_stored = dlq == stored_dlq and stored_configs.get(DLQ_TRUSTED) != "false"
-        if is_stored or (stored_dlq and not self.workers):
+        if is_stored or (stored_dlq not in ("", dlq) and not self.workers):
             return
         configs = {DLQ: dlq}
         if DLQ_TRUSTED in stored_configs:

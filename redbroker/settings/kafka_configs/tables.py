@@ -1096,8 +1096,8 @@ GROUP_CONFIGS: Mapping[str, Config] = {
             BOOLEAN,
             default="true",
             check=check_boolean,
-            documentation="Only in RedBroker: whether workers copy jobs to queue.dlq. It is false if the client that"
-            " has changed one of these two configs last had neither Create nor Write on that topic.",
+            documentation="Only in RedBroker: whether workers copy jobs to queue.dlq although Kafka's rules for"
+            " dead-letter topics do not admit it. It is false if a client without Create or Write has named the topic.",
         ),
         _define_group_config(
             "queue.keep.ms",

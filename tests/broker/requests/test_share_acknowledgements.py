@@ -113,11 +113,11 @@ async def test_a_job_waits_until_the_name_is_trusted(worker: DirectWorker, caplo
     await until(fetch_and_count)
 
 
-async def test_the_process_that_runs_the_jobs_confirms_the_name(valkey: Server) -> None:
+async def test_an_app_with_the_permission_confirms_the_name(valkey: Server) -> None:
     async with RedBroker(valkey.url) as other:
         await other.connection.engine.topics.configs.change_group("jobs", {DLQ: "failed", DLQ_TRUSTED: "false"})
     app = RedBroker(valkey.url)
-    app.queue("jobs", value=int, dlq="failed").worker(lambda number: None)
+    app.queue("jobs", value=int, dlq="failed")
     async with app:
         assert app.connection.engine.topics.configs.get_group_configs("jobs")[DLQ_TRUSTED] == "true"
 
