@@ -10,7 +10,6 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from redbroker.app.calls.log_fields import describe_record, get_current_fields
-from redbroker.app.calls.processes.sends import ChildCall
 from redbroker.app.sending.handler_call import CURRENT_CALL
 from redbroker.base.types import ConsumerRecord
 from redbroker.jobs.records import AFTER_SET_HEADER, GENERATED_ID
@@ -24,7 +23,7 @@ ANY_SET = "*"
 def find_followed_sets() -> str:
     """Return the joined ids of the last sets whose final job is the caller or has led to it, or an empty string."""
     call = CURRENT_CALL.get()
-    if isinstance(call, ChildCall):
+    if call is not None and call.is_in_child:
         return read_followed_sets([call.context.record])
     fields = get_current_fields()
     if fields is None or fields.describe is not describe_record:

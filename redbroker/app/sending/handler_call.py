@@ -82,6 +82,7 @@ class HandlerCall:
         "results",
         "set_counts",
     )
+    is_in_child = False
 
     def __init__(self, results: Results | None = None, counts: InboxCounts | None = None, context: Any = None) -> None:
         self.results = results

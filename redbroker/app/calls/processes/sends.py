@@ -26,6 +26,8 @@ COUNT_SENDS = ContextVar[Callable[[int], None]]("redbroker_count_sends")
 class ChildCall(HandlerCall):
     """Tracks what one call of a function sends in a child process."""
 
+    is_in_child = True
+
     def __init__(self, job: Any) -> None:
         super().__init__(context=job)
         self._calls: AppLoop | None = None
