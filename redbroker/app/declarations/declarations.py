@@ -5,15 +5,16 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 
-from redbroker.app.calls.followed_sets import add_followed_sets
 from redbroker.app.calls.hooks import Hooks
 from redbroker.app.sending.sender import Sender
 from redbroker.app.values.encoding import as_bytes, cached_serializer, encode_parts, undeclared_serdes
 from redbroker.base.client_names import UNNAMED
+from redbroker.base.late_module import LateModule
 from redbroker.client.errors import UndeclaredTypeError
 from redbroker.settings.config import SettingsError
 
 if TYPE_CHECKING:
+    from redbroker.app.calls import followed_sets
     from redbroker.app.calls.probes import DatabaseProbe
     from redbroker.app.calls.runner import Runner
     from redbroker.app.config import AppConfig
@@ -24,6 +25,8 @@ if TYPE_CHECKING:
     from redbroker.app.sending.app_loop import AppLoop
     from redbroker.streams.declare.topology import Topology
     from redbroker.streams.state.values.serdes import Serde
+else:
+    followed_sets = LateModule("redbroker.app.calls.followed_sets")
 
 
 class JobFinder(Protocol):
@@ -58,7 +61,7 @@ class Declarations:
             topics=self.topics,
             queues=self.queues,
             to_bytes=self.to_bytes,
-            add_headers=add_followed_sets,
+            add_headers=_add_followed_sets,
         )
 
     @property
@@ -176,3 +179,8 @@ class Declarations:
         if typed_topic.is_untyped:
             return key_serde, result_serde
         return key_serde, value_serde
+
+
+def _add_followed_sets(headers: Any) -> Any:
+    """Load that module only when a send needs it."""
+    return followed_sets.add_followed_sets(headers)
