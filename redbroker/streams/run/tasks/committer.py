@@ -47,9 +47,11 @@ class Committer:
         context = self._context
         sink_delays = self._pipeline.sink_delays
         held_results = self._pipeline.held_results
+        # Due work can take several commits. Until the last one, readers must not learn of a time beyond that work.
+        before_due_ms = max(-1, self._pipeline.next_due_ms - 1)
+        done_ms = int(min(context.time.now_ms, before_due_ms))
         sent_ms = {
-            topic: held_results.compute_sent_ms(topic, context.time.now_ms, delay_ms)
-            for topic, delay_ms in sink_delays.items()
+            topic: held_results.compute_sent_ms(topic, done_ms, delay_ms) for topic, delay_ms in sink_delays.items()
         }
         self._reached_ms = context.time.reached_ms
         self.must_report_wait = False

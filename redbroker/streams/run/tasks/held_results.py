@@ -53,7 +53,7 @@ class HeldResults:
         return min((holder.next_result_ms + self._delays[holder] for holder in self._holders), default=math.inf)
 
     def compute_sent_ms(self, topic: str, now_ms: int, delay_ms: int) -> int:
-        """Return the time before which an internal topic has all its records, when the task is at `now_ms`.
+        """Return the time before which an internal topic has all its records, when no work up to `now_ms` is left.
 
         That is `delay_ms` earlier, the longest delay of its records. But final windows can only send results from the
         start of the oldest open one. So a day of hourly results is complete as soon as its last hour is. If another
@@ -61,8 +61,7 @@ class HeldResults:
         """
         starts_ms = []
         for operator in self._windows_by_topic.get(topic, ()):
-            # A window that is due stays open until its last result is sent, which can take several commits.
-            watermark_ms = int(min(now_ms - self._delays[operator] - self._lag_ms, operator.next_due_ms - 1))
+            watermark_ms = now_ms - self._delays[operator] - self._lag_ms
             starts, _ = operator.windows.starts([max(0, watermark_ms - operator.windows.grace_ms)])
             starts_ms.append(starts[0])
         if not starts_ms:

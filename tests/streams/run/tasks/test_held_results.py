@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from datetime import UTC, datetime
 from typing import Any
 
 import pytest
 
-from redbroker import RedBroker, hopping, tumbling
-from redbroker.streams.run.operators import time_windows
+from redbroker import RedBroker, hopping, session, sliding, tumbling
+from redbroker.streams.run.operators import key_windows, time_windows
+from redbroker.streams.run.outputs.delivery import Delivery
 
 pytestmark = pytest.mark.slow
 
@@ -59,6 +61,31 @@ async def test_the_second_window_waits_for_results_that_take_several_commits(
                 await t.send("flights", hour, timestamp_ms=MONDAY_MS + hour * HOUR_MS)
         flights_by_day = Counter(hour // 24 for hour in hours)
         assert list(map(int, await t.sent("totals"))) == [flights_by_day[day] for day in range(3)]
+
+
+@pytest.mark.parametrize(
+    "first", [tumbling("1d"), session("1d"), sliding("1ms", grace="1d")], ids=["day", "session", "sliding"]
+)
+async def test_the_second_window_waits_for_the_delivery_of_the_last_of_these_commits(
+    app: RedBroker, monkeypatch: pytest.MonkeyPatch, first: Any
+) -> None:
+    append = Delivery._append
+
+    async def append_slowly(delivery: Delivery, batches: Any) -> Any:
+        await asyncio.sleep(0.2)
+        return await append(delivery, batches)
+
+    monkeypatch.setattr(Delivery, "_append", append_slowly)
+    monkeypatch.setattr(time_windows, "RESULTS_MAX", 2)
+    monkeypatch.setattr(key_windows, "KEYS_MAX", 2)
+    counts = app.stream("flights", partitions=1).group_by_key().windowed_by(first).final().count()
+    totals = counts.group_by(lambda count: "all").windowed_by(tumbling("1d"))
+    totals.final().reduce(lambda one, other: one + other).to("totals")
+    async with app.test() as t:
+        for hour in range(11):
+            await t.send("flights", 1, key=f"k{hour}", timestamp_ms=MONDAY_MS + hour * HOUR_MS)
+        await t.send("flights", 1, key="k0", timestamp_ms=MONDAY_MS + 72 * HOUR_MS)
+        assert await t.sent("totals") == [b"11"]
 
 
 @pytest.mark.parametrize(("size", "minutes", "wait_minutes"), [("10m", 10, 10), ("1h", 60, 60), ("1d", 1440, 60)])
