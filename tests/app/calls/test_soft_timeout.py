@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import multiprocessing
 import os
 import re
 import signal
@@ -152,6 +153,51 @@ async def test_it_is_not_taken_for_a_value_that_cannot_be_encoded(valkey: Server
             sent = await encode.send(as_progress)
             with pytest.raises(JobError, match="SoftTimeout"):
                 await sent.result()
+
+
+def expire_now() -> None:
+    signal.raise_signal(signal.SIGUSR1)
+
+
+def expire_in_log_record() -> None:
+    multiprocessing.current_process = expire_now  # `LogRecord` ignores its exceptions
+    logging.getLogger("shop").warning("still working")
+
+
+@pytest.mark.parametrize("expire", [expire_now, expire_in_log_record])
+async def test_the_function_gets_it_once_also_while_it_logs(valkey: Server, expire: Any) -> None:
+    app = RedBroker(valkey.url)
+
+    @app.queue("work", retry=ONCE).function(own_process=True, soft_timeout_s=60, result=True)
+    def count_timeouts() -> int:
+        count = 0
+        for step in (expire, time.time):
+            try:
+                step()
+                time.sleep(0.01)
+            except SoftTimeout:
+                count += 1
+        return count
+
+    async with app:
+        sent = await count_timeouts.send()
+        assert await sent.result() == 1
+
+
+async def test_it_is_reported_from_an_instruction_without_a_line_number(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+
+    @app.queue("work", retry=ONCE).function(own_process=True, soft_timeout_s=0.05, result=True)
+    def add_odd_numbers() -> None:
+        total = 0
+        for number in range(10**12):  # Python handles the signal in the jump back, which belongs to no line
+            if number % 2:
+                total += number
+
+    async with app:
+        sent = await add_odd_numbers.send()
+        with pytest.raises(JobError, match="SoftTimeout"):
+            await sent.result()
 
 
 def declare_endless(app: RedBroker, events: list[str]) -> Any:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dis
-import logging
 import os
 import signal
 import socket
@@ -26,8 +25,8 @@ from redbroker.app.calls.processes.progress import Progress
 from redbroker.app.calls.processes.queries import QueryCanceller, cancel_queries, find_database_call
 from redbroker.app.calls.soft_timeout import SoftTimeout
 
-UNINTERRUPTED_CODE = frozenset({send.__code__, Progress.report.__code__, logging.Handler.handle.__code__})
-"""Half a message would break the connection to the app, and log handlers swallow exceptions."""
+UNINTERRUPTED_CODE = frozenset({send.__code__, Progress.report.__code__})
+"""Half a message would break the connection to the app."""
 UNINTERRUPTED_MODULES = ("redbroker.client.serializers", "redbroker.app.jobs.signature", "redbroker.app.jobs.values")
 """They encode values, and would take the exception for a fault of the value. None of them waits."""
 BLOCK_OPENERS = ("__enter__", "begin", "begin_nested")
@@ -82,8 +81,7 @@ class SoftLimit:
                 database_call = frame if frame.f_code.co_name in ("__enter__", "__exit__") else None
         outermost = None
         while frame is not None:
-            module = str(frame.f_globals.get("__name__"))
-            if frame is database_call or frame.f_code in UNINTERRUPTED_CODE or module.startswith(UNINTERRUPTED_MODULES):
+            if frame is database_call or _is_uninterrupted(frame):
                 outermost = frame
             frame = frame.f_back
         return outermost
@@ -111,6 +109,12 @@ class SoftLimit:
         self._canceller.stop()
         mark_failed_transactions()
         raise SoftTimeout(f"The function took longer than soft_timeout_s ({seconds}).")
+
+
+def _is_uninterrupted(frame: FrameType) -> bool:
+    """Return whether SoftTimeout would do harm in a frame, or get lost: `logging` swallows exceptions."""
+    module = str(frame.f_globals.get("__name__"))
+    return module == "logging" or module.startswith(UNINTERRUPTED_MODULES) or frame.f_code in UNINTERRUPTED_CODE
 
 
 def _leaves_block_open(frame: FrameType) -> bool:
