@@ -48,6 +48,12 @@ FAULTS = {
     "results are not deleted": Planted("leftover", "engine/lua/take_due_sets.lua", " id .. '=' .. number,", ""),
     "a job does not get its set": Planted("error", "app/jobs/job_processor.py", "context.set = ", ""),
 }
+SECOND_FAULTS = {
+    "a set does not wait for its last member": Planted(
+        "early-final", "app/jobs/sets/keeper.py", "await store.retry(partial(self._check_repairs, store))", "False"
+    ),
+}
+"""These remove a second guard, which would make the fault of the same name harmless."""
 
 
 @pytest.mark.slow
@@ -62,7 +68,7 @@ def test_drawn_programs_have_no_anomaly(seeds: range, tmp_path: Path) -> None:
 def test_each_anomaly_has_a_fault_with_a_place_in_the_source() -> None:
     anomalies = re.findall(r"^\| ([a-z-]+) \|", checker.__doc__, re.MULTILINE)[1:]
     assert {fault.anomaly for fault in FAULTS.values()} == set(anomalies)
-    for name, fault in FAULTS.items():
+    for name, fault in [*FAULTS.items(), *SECOND_FAULTS.items()]:
         assert (ROOT / "redbroker" / fault.file).read_text().count(fault.right) == 1, name
 
 
@@ -72,7 +78,8 @@ def test_each_anomaly_has_a_fault_with_a_place_in_the_source() -> None:
 def test_a_planted_fault_is_found(name: str, tmp_path: Path) -> None:
     fault = FAULTS[name]
     shutil.copytree(ROOT / "redbroker", tmp_path / "redbroker")
-    path = tmp_path / "redbroker" / fault.file
-    path.write_text(path.read_text().replace(fault.right, fault.wrong))
+    for planted in filter(None, [fault, SECOND_FAULTS.get(name)]):
+        path = tmp_path / "redbroker" / planted.file
+        path.write_text(path.read_text().replace(planted.right, planted.wrong))
     outputs = (run_seeds(tmp_path, range(seed, seed + 1), SETS)[1] for seed in range(PLANTED_RUNS))
     assert any(f" x {fault.anomaly}: " in output for output in outputs)
