@@ -309,11 +309,14 @@ class LockedPartition:
 
     @property
     def may_have_expired_locks(self) -> bool:
-        """Whether acknowledgements have failed, or the lock of the oldest job is overdue."""
+        """Whether acknowledgements have failed, or the lock of the oldest job may end before a read arrives."""
         if self._unacknowledged and self._send_error is not None:
             return True
         oldest_job = next(iter(self.jobs.values()), None)
-        return oldest_job is not None and oldest_job.is_overdue()
+        if oldest_job is None:
+            return False
+        has_missed_renewal = self.now_s() - oldest_job.renewed_s >= self.lock_s / 2
+        return has_missed_renewal or oldest_job.is_overdue()
 
     async def renew_before_read(self) -> None:
         """Renew all locks, also of finished jobs that are not acknowledged yet. Raises KafkaError."""

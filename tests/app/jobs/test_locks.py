@@ -174,15 +174,21 @@ async def test_jobs_that_block_each_other_beyond_their_locks_lose_no_attempt(
     assert sorted(service.began) == list(range(job_count))
 
 
+@pytest.mark.parametrize(
+    ("next_job_s", "read_s"),
+    [(2 * LOCK_S, 0), (0.9 * LOCK_S, 0.2 * LOCK_S)],
+    ids=["the lock ends before a read", "it ends during one"],
+)
 @pytest.mark.parametrize("call_s", [LOCK_S / 2, 4 * LOCK_S], ids=["fails in the cut", "fails after it"])
 async def test_a_process_that_was_cut_off_takes_no_attempt_from_its_own_job(
-    valkey: Server, monkeypatch: pytest.MonkeyPatch, call_s: float
+    valkey: Server, monkeypatch: pytest.MonkeyPatch, call_s: float, next_job_s: float, read_s: float
 ) -> None:
     """Reads work again before acknowledgements and renewals do. The other partition does not wait for those."""
     app = RedBroker(valkey.url)
     queue = app.queue("numbers", value=int, partitions=2, lock=LOCK_S, retry=Retry(attempts=2, backoff_s=1))
     began = list[int]()
     acknowledge = SharePartition.acknowledge
+    read = ShareReader.read
 
     @queue.worker(concurrency=4)
     async def work(number: int) -> None:
@@ -196,12 +202,17 @@ async def test_a_process_that_was_cut_off_takes_no_attempt_from_its_own_job(
             raise KafkaError(ErrorCode.REQUEST_TIMED_OUT, "No reply.")
         return await acknowledge(share, *arguments)
 
+    async def read_late(*arguments: Any, **options: Any) -> Any:
+        await asyncio.sleep(read_s if began else 0)
+        return await read(*arguments, **options)
+
+    monkeypatch.setattr(ShareReader, "read", read_late)
     async with app:
         with monkeypatch.context() as cut:
             cut.setattr(SharePartition, "acknowledge", fail_in_first_partition)
             await app.send_bytes("numbers", b"0", partition=0)
             await until(lambda: began)
-            await asyncio.sleep(2 * LOCK_S)
+            await asyncio.sleep(next_job_s)
             await app.send_bytes("numbers", b"1", partition=1)
             await until(lambda: 1 in began)
         await until(lambda: len(began) == 3 or app.health()["queues"][0]["dead"], 60)
