@@ -63,9 +63,8 @@ async def test_after_an_outage_of_redis_the_holder_gets_time_to_renew(
         await asyncio.sleep(0.5)
         async with standby.app:
             cut_off = [holder.app.connection.engine, standby.app.connection.engine]
-            monkeypatch.setattr(
-                type(cut_off[0]), "is_reachable", lambda engine: asyncio.sleep(0, engine not in cut_off)
-            )
+            for engine_type in map(type, cut_off):
+                monkeypatch.setattr(engine_type, "is_reachable", lambda engine: asyncio.sleep(0, engine not in cut_off))
             table.send_s["ann:1"] = 33 if holder_returns else 999
             table.commit("ann:1", "ann:2")
             await asyncio.sleep(30)
