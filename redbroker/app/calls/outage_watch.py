@@ -165,6 +165,11 @@ class OutageWatch:
         if key in self.failed_keys:
             self._rules[self.failed_keys[key]].note_busy(key)
 
+    def note_absent(self, key: Hashable) -> None:
+        """Note that the work of a key does not wait here now. What speaks against the key is kept."""
+        if key in self.failed_keys:
+            self._stop_excusing(self.failed_keys[key], key)
+
     def is_answered(self, key: Hashable) -> bool:
         """Return whether `on_due` has named a suspect since its last failure."""
         return self._rules[self.failed_keys[key]].is_answered(key)

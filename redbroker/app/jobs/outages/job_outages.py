@@ -53,7 +53,7 @@ class JobOutages:
         """For the functions whose jobs have failed. While it is empty, only `excuse` needs to be called."""
         self.resting = RestingJobs()
         self._away = set[str]()  # the functions that wait until the probes succeed
-        self._slow_jobs: set[LockedJob] = set()  # admitted, although their key fails slowly
+        self._slow_jobs: dict[LockedJob, str] = {}  # admitted, although their key fails slowly, with their functions
         self._probe_count = 0  # since such a function has succeeded
         self._wakeup = Wakeup()
         self.is_probing = False
@@ -74,6 +74,7 @@ class JobOutages:
         pace = self.paces[function]
         name = build_job_name(job, function)
         now_s = self._clock.now_s()
+        pace.note_offer(slot_count)
         if function in self._away:
             until_probe_s = compute_delay_s(self._probe_count) / 2
             return self.add_resting(job, function, max(until_probe_s, pace.rest(name, now_s)))
@@ -88,7 +89,8 @@ class JobOutages:
         if delay_s is not None:
             return self.add_resting(job, function, delay_s)
         if may_time_out:
-            self._slow_jobs = {job, *(other for other in self._slow_jobs if other.is_locked)}
+            self._drop_ended_slow_jobs()
+            self._slow_jobs[job] = function
         return None
 
     def add_resting(self, job: LockedJob, function: str, delay_s: float) -> int:
@@ -193,14 +195,28 @@ class JobOutages:
             self.is_probing = False
 
     def _forget_absent(self) -> None:
+        self._keep_slow_jobs()
         overdue_s = self._clock.now_s() - OVERDUE_S
         if self.resting.forget_due(overdue_s, keep=self._away):
             self.watch.on_change()
         for function in self.paces.keys() - self._away:
             pace = self.paces[function]
-            pace.forget_absent(overdue_s)
+            for key in pace.check_absent(overdue_s):
+                self.watch.note_absent(key)
             if not pace.waits and function not in self.resting.functions:
                 del self.paces[function]
+
+    def _keep_slow_jobs(self) -> None:
+        """Note that the jobs which still wait for their timeout are not absent."""
+        self._drop_ended_slow_jobs()
+        for job, function in self._slow_jobs.items():
+            if pace := self.paces.get(function):
+                key = pace.find_key(build_job_name(job, function))
+                if key in pace.waits:
+                    pace.keep(key, self._clock.now_s())
+
+    def _drop_ended_slow_jobs(self) -> None:
+        self._slow_jobs = {job: function for job, function in self._slow_jobs.items() if job.is_locked}
 
     def _count_slow_jobs(self, *, besides: LockedJob) -> int:
         return sum(job.is_locked for job in self._slow_jobs if job is not besides)

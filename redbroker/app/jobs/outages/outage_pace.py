@@ -28,7 +28,9 @@ OFFERS_PER_S = 2_000
 """So many jobs of a line come back in a second. This bounds what a long line costs."""
 WAITS_MAX = 10_000
 MISSED_OFFERS_MAX = 30
-"""A job that has not come back for so many rests is forgotten: another process has finished it."""
+"""A job that has not come back for so many rests is absent. It is forgotten after so many other jobs for each slot."""
+ABSENT_S_MAX = 3_600.0
+"""After so long, an absent job is forgotten even if no others have come."""
 
 
 class JobName(NamedTuple):
@@ -57,6 +59,7 @@ class Wait:
     failed_jobs: dict[JobName, None] = field(default_factory=dict)
     is_due: bool = False
     keep_until_s: float = 0.0
+    absent_since_offers: float | None = None
 
 
 class OutagePace:
@@ -68,6 +71,7 @@ class OutagePace:
         self.fails_slowly = False
         """Whether a failure has kept its slot for long, as a timeout does, since a failed job has last got through."""
         self._line_ends_s = dict.fromkeys(Line, 0.0)
+        self._offers_per_slot = 0.0
         self._round_count = 0
         self._round_s = 0.0  # when the last round has begun, or one of its jobs has failed
         self._turns = set[Line]()  # the lines whose next job may start
@@ -81,6 +85,10 @@ class OutagePace:
     def find_key(self, job: JobName) -> Hashable:
         """Return the key under which a job is judged."""
         return job if job in self.waits or not job.key else job.key
+
+    def note_offer(self, slot_count: int) -> None:
+        """Note that a job of the function has come to this process."""
+        self._offers_per_slot += 1 / slot_count
 
     def admit(self, job: JobName, now_s: float, *, has_room: bool = True) -> float | None:
         """Return None if a job may start, and otherwise for how many seconds it rests.
@@ -171,6 +179,7 @@ class OutagePace:
             self.waits[key] = Wait()
         wait = self.waits[key]
         wait.keep_until_s = max(wait.keep_until_s, until_s)
+        wait.absent_since_offers = None
         return wait
 
     def forget(self, key: Hashable) -> None:
@@ -178,10 +187,22 @@ class OutagePace:
         self.waits.pop(key, None)
         self._on_forget(key)
 
-    def forget_absent(self, now_s: float) -> None:
-        """Forget the keys whose jobs no longer come to this process."""
-        for key in [key for key, wait in self.waits.items() if wait.keep_until_s < now_s]:
-            self.forget(key)
+    def check_absent(self, now_s: float) -> list[Hashable]:
+        """Return the keys whose jobs have just become absent, and forget those that another process must have.
+
+        Time alone does not show that: slow jobs or a low rate can keep this process from taking any job.
+        """
+        newly_absent = []
+        for key, wait in list(self.waits.items()):
+            if wait.keep_until_s >= now_s:
+                continue
+            if wait.absent_since_offers is None:
+                wait.absent_since_offers = self._offers_per_slot
+                newly_absent.append(key)
+            missed_offers = self._offers_per_slot - wait.absent_since_offers
+            if missed_offers >= MISSED_OFFERS_MAX or now_s - wait.keep_until_s >= ABSENT_S_MAX:
+                self.forget(key)
+        return newly_absent
 
     def _find_line(self, job: JobName, wait: Wait | None) -> Line | None:
         """Return the line of a job, or None if nothing holds it up."""

@@ -317,6 +317,57 @@ async def test_limits_hold_and_a_faulty_job_does_not_get_all_permits(
 
 
 @pytest.mark.virtual_time
+@pytest.mark.parametrize("is_up", [True, False], ids=["one faulty job", "an outage"])
+@pytest.mark.parametrize(
+    ("options", "call_s"),
+    [({"rate": "1/20s"}, 0), ({"max_running": 1}, 20), ({"concurrency": 1}, 20), ({"concurrency": 4}, 60)],
+    ids=str,
+)
+async def test_a_faulty_job_is_found_although_the_process_seldom_takes_a_job(
+    valkey: Server, options: dict[str, Any], call_s: float, is_up: bool
+) -> None:
+    bank = Bank(is_up=is_up)
+    app = RedBroker(valkey.url)
+    limits = {name: value for name, value in options.items() if name != "concurrency"}
+    queue = app.queue("work", value=int, partitions=1, retry=RETRY, **limits)
+
+    @queue.worker(concurrency=options.get("concurrency", 16))
+    async def charge(number: int, job: Job) -> None:
+        bank.charge(number, job)
+        await asyncio.sleep(call_s)
+
+    async with app:
+        for number in range(-1, 30):
+            await queue.send(number)
+        if not is_up:
+            await asyncio.sleep(600)
+            assert {call.attempt for call in bank.calls} == {1}
+            bank.is_up = True
+        await until(lambda: len(bank.charged) == 30, 4_000)
+        if is_up:
+            assert app.health()["queues"][0]["dead"] == 1
+    assert bank.attempts == {1}
+
+
+@pytest.mark.virtual_time
+async def test_a_faulty_job_is_found_although_many_jobs_pass_before_its_timeout(valkey: Server) -> None:
+    app = RedBroker(valkey.url)
+    queue = app.queue("work", value=int, partitions=1, retry=RETRY)
+
+    @queue.worker(concurrency=2)
+    async def charge(number: int) -> None:
+        if number < 0:
+            await asyncio.sleep(60)
+            raise ConnectionError("timed out")
+
+    async with app:
+        for number in range(-1, 1_000):
+            await queue.send(number)
+            await asyncio.sleep(0.5)
+        assert app.health()["queues"][0]["dead"] == 1
+
+
+@pytest.mark.virtual_time
 @KINDS
 async def test_a_stop_is_prompt_and_the_next_process_begins_with_the_first_attempt(valkey: Server, kind: str) -> None:
     bank = Bank()

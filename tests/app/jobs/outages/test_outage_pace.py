@@ -7,7 +7,14 @@ from collections.abc import Iterable
 
 import pytest
 
-from redbroker.app.jobs.outages.outage_pace import OFFERS_PER_S, WAITS_MAX, JobName, OutagePace
+from redbroker.app.jobs.outages.outage_pace import (
+    ABSENT_S_MAX,
+    MISSED_OFFERS_MAX,
+    OFFERS_PER_S,
+    WAITS_MAX,
+    JobName,
+    OutagePace,
+)
 
 
 class Queue:
@@ -95,5 +102,17 @@ def test_memory_is_bounded_and_jobs_that_do_not_come_back_are_forgotten() -> Non
     queue.run(0)
     assert not queue.good
     assert len(queue.pace.waits) == WAITS_MAX
-    queue.pace.forget_absent(600)
+    queue.pace.check_absent(600 + ABSENT_S_MAX)
+    assert not queue.pace.waits
+
+
+def test_an_absent_job_is_forgotten_only_after_others_have_come_in_its_place() -> None:
+    queue = Queue()
+    queue.send([0])
+    queue.run(0)
+    assert len(queue.pace.check_absent(600)) == 1
+    assert queue.pace.waits
+    for _ in range(4 * MISSED_OFFERS_MAX):
+        queue.pace.note_offer(slot_count=4)
+    assert queue.pace.check_absent(600) == []
     assert not queue.pace.waits
