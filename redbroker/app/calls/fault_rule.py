@@ -53,6 +53,7 @@ class FaultRule:
         self._accused: set[Hashable] = set()
         self._unanswered: OrderedDict[Hashable, int] = OrderedDict()  # `since` of those that were not due since
         self._busy: set[Hashable] = set()  # the suspects behind which more work waits
+        self._absent: set[Hashable] = set()  # the suspects whose work may be with another process
         self._good_keys: set[Hashable] = set()
         self._tick = 0  # orders the events
         self._lead = 0
@@ -94,6 +95,7 @@ class FaultRule:
         suspect = self.suspects.get(key)
         if suspect is None or suspect.since < self._recovered:
             suspect = self._add_suspect(key, is_accused=was_at_fault)
+        self._absent.discard(key)
         suspect.is_at_fault = key in self._accused and not self._has_new_suspect
         if call.proven_since > suspect.since:
             self._accused.add(key)
@@ -106,6 +108,12 @@ class FaultRule:
         """Note that more work of a key waits than that which has failed."""
         if key in self.suspects and key not in self._accused:
             self._busy.add(key)
+
+    def note_absent(self, key: Hashable) -> None:
+        """Note that the work of a suspect has not come back. The successes meanwhile speak against no later suspect."""
+        if key in self.suspects:
+            self._absent.add(key)
+            self._busy.discard(key)
 
     def is_answered(self, key: Hashable) -> bool:
         """Return whether `succeed` has returned this suspect since its last failure."""
@@ -129,12 +137,16 @@ class FaultRule:
         self._unanswered.pop(key, None)
         self._accused.discard(key)
         self._busy.discard(key)
+        self._absent.discard(key)
         if not self.suspects:
             self._good_keys.clear()
             self._lead = 0
             self._has_new_suspect = False
 
     def _add_suspect(self, key: Hashable, *, is_accused: bool) -> Suspect:
+        if len(self._absent) == len(self.suspects):  # a new outage may begin, which needs the whole margin
+            self._good_keys.clear()
+            self._lead = min(self._lead, 0)
         suspect = self.suspects[key] = Suspect(since=self._tick)
         self._good_keys.discard(key)
         if is_accused:

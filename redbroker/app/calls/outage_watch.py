@@ -168,7 +168,9 @@ class OutageWatch:
     def note_absent(self, key: Hashable) -> None:
         """Note that the work of a key does not wait here now. What speaks against the key is kept."""
         if key in self.failed_keys:
-            self._stop_excusing(self.failed_keys[key], key)
+            function = self.failed_keys[key]
+            self._rules[function].note_absent(key)
+            self._stop_excusing(function, key)
 
     def is_answered(self, key: Hashable) -> bool:
         """Return whether `on_due` has named a suspect since its last failure."""

@@ -84,3 +84,13 @@ def test_a_later_attempt_of_faulty_work_counts_at_once_unless_others_fail_too() 
     assert rule.fail("faulty", rule.begin_call(), was_at_fault=True)
     assert not rule.fail("good", rule.begin_call())
     assert not rule.fail("also faulty", rule.begin_call(), was_at_fault=True)
+
+
+def test_the_failures_of_absent_suspects_still_speak_for_an_outage() -> None:
+    rule = FaultRule()
+    for key in range(10):
+        rule.fail(key, rule.begin_call())
+        rule.note_absent(key)
+    for key in range(100, 108):
+        rule.succeed(key, rule.begin_call())
+    assert not any(rule.fail(0, rule.begin_call()) for _ in range(3))

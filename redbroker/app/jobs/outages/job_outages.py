@@ -74,7 +74,7 @@ class JobOutages:
         pace = self.paces[function]
         name = build_job_name(job, function)
         now_s = self._clock.now_s()
-        pace.note_offer(slot_count)
+        pace.note_offer(name, slot_count)
         if function in self._away:
             until_probe_s = compute_delay_s(self._probe_count) / 2
             return self.add_resting(job, function, max(until_probe_s, pace.rest(name, now_s)))

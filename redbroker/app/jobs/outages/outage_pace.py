@@ -86,9 +86,13 @@ class OutagePace:
         """Return the key under which a job is judged."""
         return job if job in self.waits or not job.key else job.key
 
-    def note_offer(self, slot_count: int) -> None:
-        """Note that a job of the function has come to this process."""
+    def note_offer(self, job: JobName, slot_count: int) -> None:
+        """Note that a job has come to this process. The failures of absent jobs say nothing about it."""
         self._offers_per_slot += 1 / slot_count
+        key = self.find_key(job)
+        wait = self.waits.get(key)
+        if wait is not None and wait.absent_since_offers is not None and job not in wait.failed_jobs:
+            self.forget(key)
 
     def admit(self, job: JobName, now_s: float, *, has_room: bool = True) -> float | None:
         """Return None if a job may start, and otherwise for how many seconds it rests.

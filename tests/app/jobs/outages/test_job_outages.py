@@ -368,6 +368,27 @@ async def test_a_faulty_job_is_found_although_many_jobs_pass_before_its_timeout(
 
 
 @pytest.mark.virtual_time
+@pytest.mark.parametrize("key", ["ann", None], ids=["its key", "half of the others need no bank"])
+async def test_an_earlier_faulty_job_costs_no_attempt_in_a_later_outage(valkey: Server, key: str | None) -> None:
+    bank = Bank(is_up=True)
+    service = Service(valkey.url, bank, partitions=1)
+    async with service.app:
+        await service.send_at_once([-1], "ann")
+        for number in range(40):
+            await service.send([number])
+            await asyncio.sleep(1)
+        assert service.health["dead"] == 1
+        await asyncio.sleep(150)
+        bank.is_up = False
+        bank.free = [] if key else list(range(41, 64, 2))
+        for number in range(40, 64):
+            await service.send_at_once([number], key)
+            await asyncio.sleep(3)
+        assert bank.attempts == {1}
+        assert service.health["outage"]
+
+
+@pytest.mark.virtual_time
 @KINDS
 async def test_a_stop_is_prompt_and_the_next_process_begins_with_the_first_attempt(valkey: Server, kind: str) -> None:
     bank = Bank()

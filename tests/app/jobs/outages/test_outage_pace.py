@@ -112,7 +112,8 @@ def test_an_absent_job_is_forgotten_only_after_others_have_come_in_its_place() -
     queue.run(0)
     assert len(queue.pace.check_absent(600)) == 1
     assert queue.pace.waits
+    other = JobName(timestamp_ms=1, offset=1, partition=0, topic="work", key=())
     for _ in range(4 * MISSED_OFFERS_MAX):
-        queue.pace.note_offer(slot_count=4)
+        queue.pace.note_offer(other, slot_count=4)
     assert queue.pace.check_absent(600) == []
     assert not queue.pace.waits
