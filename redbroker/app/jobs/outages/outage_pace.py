@@ -24,6 +24,8 @@ from redbroker.app.calls.outage_watch import FAILURES_IN_A_ROW_MAX, compute_dela
 
 KEY_FAILURES_MAX = 3
 """After so many, the other jobs of a key wait, too. One bad job need not hold them up."""
+REPEATS_MAX = 2
+"""After so many calls in a row in which a job has failed again, the failed jobs yield the next permit to the others."""
 OFFERS_PER_S = 2_000
 """So many jobs of a line come back in a second. This bounds what a long line costs."""
 WAITS_MAX = 10_000
@@ -78,6 +80,8 @@ class OutagePace:
         self._chosen = dict[JobName, None]()  # these may start, until they have run
         self._newest = list[JobName]()  # of the untried jobs that rest, sorted
         self._drawn: JobName | None = None  # among those that have come since the last turn
+        self._repeat_count = 0  # calls in a row in which a failed job has failed again
+        self._yields_until_s = 0.0
         # The failures of a backlog must not hold up the jobs that come after it, so each side has its count.
         self._backlog_end_ms = 0
         self._failures_in_a_row = Counter[bool]()  # by `_is_in_backlog`
@@ -92,15 +96,20 @@ class OutagePace:
         key = self.find_key(job)
         wait = self.waits.get(key)
         if wait is not None and wait.absent_since_offers is not None and job not in wait.failed_jobs:
-            self.forget(key)
+            self._on_forget(key)
 
     def admit(self, job: JobName, now_s: float, *, has_room: bool = True) -> float | None:
         """Return None if a job may start, and otherwise for how many seconds it rests.
 
         Unless its limits have room, it gets no turn: failing jobs would get all permits, and none could succeed.
         """
+        if has_room and self._repeat_count >= REPEATS_MAX:
+            self._repeat_count = 0
+            self._yields_until_s = now_s + compute_delay_s(self._round_count) / 4  # it ends before the next round
         wait = self.waits.get(self.find_key(job))
         line = self._find_line(job, wait)
+        if line is Line.FAILED and now_s < self._yields_until_s:
+            return self.rest(job, now_s)
         if line is None or job in self._chosen:
             return None
         # A round may begin a little early, so that the jobs which are due at its time do not just miss it.
@@ -124,7 +133,10 @@ class OutagePace:
         self._note_tried(job)
         wait = self.keep(key, now_s)
         self.waits.move_to_end(key)
-        if job not in wait.failed_jobs:
+        if job in wait.failed_jobs:
+            self._repeat_count += 1
+        else:
+            self._repeat_count = 0
             if len(wait.failed_jobs) < KEY_FAILURES_MAX:
                 self._count_failure(job)
             remember(wait.failed_jobs, job)
@@ -135,6 +147,7 @@ class OutagePace:
         was_chosen = job in self._chosen
         self._note_tried(job)
         self._failures_in_a_row.clear()
+        self._repeat_count = 0
         if self._newest:
             self._backlog_end_ms = max(self._backlog_end_ms, self._newest[-1].timestamp_ms)
         if was_chosen:

@@ -350,6 +350,42 @@ async def test_a_faulty_job_is_found_although_the_process_seldom_takes_a_job(
 
 
 @pytest.mark.virtual_time
+@pytest.mark.parametrize("is_up", [True, False], ids=["faulty", "outage"])
+async def test_jobs_of_one_key_that_fail_in_turn_do_not_block_a_slow_queue(valkey: Server, is_up: bool) -> None:
+    bank = Bank(is_up=is_up)
+    service = Service(valkey.url, bank, "worker", partitions=1, rate="1/20s")
+    of_ann = [-1, -2, -3] if is_up else [100, 101, 102]
+    async with service.app:
+        for number in of_ann:
+            await service.charge.send(number, key="ann")
+        await service.send(range(30))
+        if not is_up:
+            await asyncio.sleep(600)
+            bank.is_up = True
+        await until(lambda: len(bank.charged) + service.health["dead"] == 33, 1_500)
+        assert service.health["dead"] == (3 if is_up else 0)
+    assert bank.attempts == {1}
+
+
+@pytest.mark.virtual_time
+@pytest.mark.parametrize("seed", [56, 110])
+async def test_many_faulty_jobs_leave_permits_to_the_good_ones(valkey: Server, seed: int) -> None:
+    dice = random.Random(seed)
+    bank = Bank(is_up=True)
+    service = Service(valkey.url, bank, "worker", partitions=1, rate="1/5s")
+    good = []
+    async with service.app:
+        for number in range(1, 41):
+            if dice.random() < 0.3 and number < 25:
+                await service.charge.send(-number, key=dice.choice([None, None, "ann"]))
+            else:
+                await service.charge.send(number, key=dice.choice([None, "bob"]))
+                good.append(number)
+        await until(lambda: bank.charged == good, 500)
+    assert bank.attempts == {1}
+
+
+@pytest.mark.virtual_time
 async def test_a_faulty_job_is_found_although_many_jobs_pass_before_its_timeout(valkey: Server) -> None:
     app = RedBroker(valkey.url)
     queue = app.queue("work", value=int, partitions=1, retry=RETRY)
