@@ -60,7 +60,7 @@ if TYPE_CHECKING:
     from redbroker.streams.run.operators.process import KeyContext as KeyContext
     from redbroker.streams.state.values.windowed_key import WindowedKey as WindowedKey
 
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 
 HOMES = {
     "Aborted": "redbroker.client.errors",
