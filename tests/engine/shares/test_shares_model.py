@@ -268,6 +268,7 @@ def test_each_record_is_acquired_until_it_is_finished(
         def teardown(self) -> None:
             """Nothing is stuck: a member that accepts everything finishes the partition."""
             self.copy_dead_letters()
+            runner.run(end_copying_locks(engine, self.share))  # a record that retention has deleted keeps its lock
             for member in MEMBERS:
                 runner.run(self.share.release_member(member, uncounted=True))
             for _ in range(1000):
@@ -290,3 +291,11 @@ async def in_flight(engine: Engine, share: Any) -> dict[int, tuple[int, str]]:
     words = [text.decode().split() for text in stored]
     ranges = [(int(first), int(last), int(attempts), owner) for first, last, attempts, _, owner in words]
     return {offset: each[2:] for each in ranges for offset in range(each[0], each[1] + 1)}
+
+
+async def end_copying_locks(engine: Engine, share: Any) -> None:
+    """Make the ranges due that are locked for a copy to the dead-letter topic, as if their time had passed."""
+    due = share.keys.due
+    for stored_range in await engine.storage.call(due, "ZRANGE", due, 0, -1):
+        if b" !" in stored_range:
+            await engine.storage.call(due, "ZADD", due, 0, stored_range)
