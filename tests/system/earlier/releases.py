@@ -31,6 +31,10 @@ DESELECTED = (
     "tests/manual/test_streams_page.py::test_the_reference_is_complete",
     # This needs Apache Kafka. The case `worker` runs the same block.
     "tests/manual/test_apache_kafka_page.py::test_the_service_of_the_page_handles_an_order[kafka]",
+    # This needs Redis 8.4.
+    "tests/manual/test_grow_and_shrink_page.py::test_move_slots_fails_if_the_move_is_cancelled",
+    # This needs virtual time. The other tests of the page run the same blocks.
+    "tests/manual/test_stream_operations_page.py::test_with_idle_the_application_can_run_during_the_import",
     # The case with short outages runs the same code.
     "tests/examples/test_django_shop.py::test_each_order_gets_one_invoice_after_a_kill_and_outages[40]",
 )
