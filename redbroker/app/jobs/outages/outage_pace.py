@@ -8,6 +8,8 @@ A job that may not start rests in the queue, and is offered again. It rests in o
 
 Each round tries the next job of each line, one failed job in rotation, and two more untried jobs: the newest, and one
 that is drawn. So it finds good jobs behind very many bad ones, and between them.
+
+A failed job that stops coming back is *absent*. Another process may have it, or this one is too slow to take it.
 """
 
 from __future__ import annotations
@@ -62,10 +64,11 @@ class Wait:
     is_due: bool = False
     keep_until_s: float = 0.0
     absent_since_offers: float | None = None
+    """The count of offers for each slot when the key became absent, or None while its jobs come back."""
 
 
 class OutagePace:
-    """Paces the calls of one function. `on_forget` gets each key that it drops."""
+    """Paces the calls of one function. `on_forget` gets each key whose failures no longer count against it."""
 
     def __init__(self, on_forget: Callable[[Hashable], object]) -> None:
         self._on_forget = on_forget
@@ -73,7 +76,7 @@ class OutagePace:
         self.fails_slowly = False
         """Whether a failure has kept its slot for long, as a timeout does, since a failed job has last got through."""
         self._line_ends_s = dict.fromkeys(Line, 0.0)
-        self._offers_per_slot = 0.0
+        self._offers_per_slot = 0.0  # all jobs that have come, divided by the slots
         self._round_count = 0
         self._round_s = 0.0  # when the last round has begun, or one of its jobs has failed
         self._turns = set[Line]()  # the lines whose next job may start
@@ -81,7 +84,7 @@ class OutagePace:
         self._newest = list[JobName]()  # of the untried jobs that rest, sorted
         self._drawn: JobName | None = None  # among those that have come since the last turn
         self._repeat_count = 0  # calls in a row in which a failed job has failed again
-        self._yields_until_s = 0.0
+        self._yields_until_s = 0.0  # until then, the failed jobs rest, so that another job gets the permit
         # The failures of a backlog must not hold up the jobs that come after it, so each side has its count.
         self._backlog_end_ms = 0
         self._failures_in_a_row = Counter[bool]()  # by `_is_in_backlog`
@@ -96,7 +99,7 @@ class OutagePace:
         key = self.find_key(job)
         wait = self.waits.get(key)
         if wait is not None and wait.absent_since_offers is not None and job not in wait.failed_jobs:
-            self._on_forget(key)
+            self._on_forget(key)  # only the evidence goes: without the wait, the failed jobs would look untried
 
     def admit(self, job: JobName, now_s: float, *, has_room: bool = True) -> float | None:
         """Return None if a job may start, and otherwise for how many seconds it rests.
