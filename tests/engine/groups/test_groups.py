@@ -858,27 +858,27 @@ async def test_a_share_member_can_wait_for_other_partitions(engine: Engine, othe
 # --- other versions ----------------------------------------------------------------------------------------------
 
 
-async def test_a_group_of_a_later_version_disturbs_no_other(
-    engine: Engine, valkey: Server, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Its type is unknown, or its state. It is listed, and nothing changes or deletes it."""
-    await engine.workers.register("h", 1)
-    for name, fields in {"new type": {"type": "connect"}, "new state": {"phase": "Paused"}}.items():
-        await Member(engine.groups, name, "a").enter()
-        await engine.groups.group_list.read()  # it follows the update of the list, for which nothing waits
-        later = json.loads(valkey.command("GET", f"rb:{{g:{name}}}:state")) | fields
-        valkey.command("SET", f"rb:{{g:{name}}}:state", json.dumps(later))
-        valkey.command("HINCRBY", f"rb:{{g:{name}}}:head", "version", 1)
+async def store_groups_of_a_later_version(server: Server, unknown_fields: dict[str, dict[str, str]]) -> None:
+    """Create groups, and change them in Redis after the engine has closed: it may still be correcting the list."""
+    async with opened(server) as engine:
+        for name in unknown_fields:
+            await Member(engine.groups, name, "a").enter()
+    for name, fields in unknown_fields.items():
+        later = json.loads(server.command("GET", f"rb:{{g:{name}}}:state")) | fields
+        server.command("SET", f"rb:{{g:{name}}}:state", json.dumps(later))
         changed = fields | {"deadline": 1}
-        valkey.command("HSET", f"rb:{{g:{name}}}:head", *(word for pair in changed.items() for word in pair))
+        server.command("HSET", f"rb:{{g:{name}}}:head", *(word for pair in changed.items() for word in pair))
         summary = {"type": "classic", "protocol_type": "consumer", "phase": "Stable"} | fields
-        valkey.command("HSET", "rb:{meta}:groups", name, json.dumps(summary))
-    before = {name: valkey.command("GET", f"rb:{{g:{name}}}:state") for name in ("new type", "new state")}
-    other = Member(engine.groups, "other", "a", session_timeout_ms=200)
-    await other.enter()
-    await until_state(valkey, "Empty", "other")
+        server.command("HSET", "rb:{meta}:groups", name, json.dumps(summary))
 
-    async def listed() -> bool:
+
+async def test_a_group_of_a_later_version_disturbs_no_other(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
+    """Its type is unknown, or its state. It is listed, and nothing changes or deletes it."""
+    unknown_fields = {"new type": {"type": "connect"}, "new state": {"phase": "Paused"}}
+    await store_groups_of_a_later_version(valkey, unknown_fields)
+    before = {name: valkey.command("GET", f"rb:{{g:{name}}}:state") for name in unknown_fields}
+
+    async def is_listed() -> bool:
         found = {each.name: (each.type, each.state) for each in await engine.groups.list()}
         return found == {
             "new type": ("connect", "Stable"),
@@ -886,14 +886,18 @@ async def test_a_group_of_a_later_version_disturbs_no_other(
             "other": ("classic", "Empty"),
         }
 
-    await until(listed)
-    found = await engine.groups.describe(list(before))
-    assert [getattr(each, "code", None) for each in found] == [ErrorCode.UNSUPPORTED_VERSION] * 2
-    assert await error_of(engine.offsets.delete("new type", [])) is ErrorCode.UNSUPPORTED_VERSION
-    errors = await engine.groups.delete([*before, "other"])
+    async with opened(valkey) as engine:
+        await engine.workers.register("h", 1)
+        await until(lambda: all(f"'{name}' is not maintained: The group has the" in caplog.text for name in before))
+        await Member(engine.groups, "other", "a", session_timeout_ms=200).enter()
+        await until_state(valkey, "Empty", "other")
+        await until(is_listed)
+        found = await engine.groups.describe(list(before))
+        assert [getattr(each, "code", None) for each in found] == [ErrorCode.UNSUPPORTED_VERSION] * 2
+        assert await error_of(engine.offsets.delete("new type", [])) is ErrorCode.UNSUPPORTED_VERSION
+        errors = await engine.groups.delete([*before, "other"])
     assert [error and error.code for error in errors] == [ErrorCode.UNSUPPORTED_VERSION] * 2 + [None]
     assert {name: valkey.command("GET", f"rb:{{g:{name}}}:state") for name in before} == before
-    await until(lambda: all(f"Group '{name}' is not maintained: The group has the" in caplog.text for name in before))
 
 
 @pytest.mark.virtual_time
