@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from redbroker.wire.schema import NULL_UUID, MalformedMessage, Struct, get_decoder, get_encoder, parse
+from tests.support.programs import run_program
 from tests.support.repetitions import quick_examples
 from tests.wire.samples import EVERYTHING, encoded, malformed, object_of
 
@@ -213,6 +214,11 @@ def test_random_bytes_are_malformed_or_a_message(version: int, flexible: bool, d
 
 @at_every_version
 def test_malformed_messages_use_little_memory(version: int, flexible: bool) -> None:
+    """Memory is counted for a whole process, and this one may have threads of other tests."""
+    run_program(f"from {__name__} import check_peak_memory; check_peak_memory({version}, {flexible})")
+
+
+def check_peak_memory(version: int, flexible: bool) -> None:
     dice = random.Random(version)
     decode = get_decoder(ROOT, version, flexible)
     valid = [encoded(ROOT, version, flexible, object_of(dice, ROOT, version)) for _ in range(20)]

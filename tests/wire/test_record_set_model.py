@@ -32,6 +32,7 @@ from redbroker.wire.record_set import (
     newest_time,
     to_varint,
 )
+from tests.support.programs import run_program
 from tests.support.repetitions import quick_examples
 from tests.support.tools import need_compiled
 
@@ -343,6 +344,11 @@ def many() -> tuple[bytes, int]:
 
 @pytest.mark.slow
 def test_there_is_no_memory_leak() -> None:
+    """Memory and references are counted for a whole process, and this one may have threads of other tests."""
+    run_program(f"from {__name__} import check_for_leaks; check_for_leaks()")
+
+
+def check_for_leaks() -> None:
     data, count = many()
     when = 2**40
     dice = random.Random(5)
@@ -373,7 +379,8 @@ def test_there_is_no_memory_leak() -> None:
         for _ in range(5):
             work()
         gc.collect()
-        assert tracemalloc.get_traced_memory()[0] - held < 4_000
+        leaked_bytes = tracemalloc.get_traced_memory()[0] - held
+        assert leaked_bytes < 4_000, leaked_bytes
     finally:
         tracemalloc.stop()
     after = [sys.getrefcount(each) for each in shared]
