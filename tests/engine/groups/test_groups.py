@@ -858,18 +858,44 @@ async def test_a_share_member_can_wait_for_other_partitions(engine: Engine, othe
 # --- other versions ----------------------------------------------------------------------------------------------
 
 
+def rewrite_group(server: Server, name: str, fields: dict[str, str]) -> None:
+    """Store a group with these fields and an overdue deadline, as a later version could."""
+    later = json.loads(server.command("GET", f"rb:{{g:{name}}}:state")) | fields
+    server.command("SET", f"rb:{{g:{name}}}:state", json.dumps(later))
+    server.command("HINCRBY", f"rb:{{g:{name}}}:head", "version", 1)
+    changed = fields | {"deadline": 1}
+    server.command("HSET", f"rb:{{g:{name}}}:head", *(word for pair in changed.items() for word in pair))
+
+
 async def store_groups_of_a_later_version(server: Server, unknown_fields: dict[str, dict[str, str]]) -> None:
     """Create groups, and change them in Redis after the engine has closed: it may still be correcting the list."""
     async with opened(server) as engine:
         for name in unknown_fields:
             await Member(engine.groups, name, "a").enter()
     for name, fields in unknown_fields.items():
-        later = json.loads(server.command("GET", f"rb:{{g:{name}}}:state")) | fields
-        server.command("SET", f"rb:{{g:{name}}}:state", json.dumps(later))
-        changed = fields | {"deadline": 1}
-        server.command("HSET", f"rb:{{g:{name}}}:head", *(word for pair in changed.items() for word in pair))
+        rewrite_group(server, name, fields)
         summary = {"type": "classic", "protocol_type": "consumer", "phase": "Stable"} | fields
         server.command("HSET", "rb:{meta}:groups", name, json.dumps(summary))
+
+
+@pytest.mark.parametrize(
+    ("fields", "join_error"),
+    [
+        pytest.param({"type": "connect"}, ErrorCode.INCONSISTENT_GROUP_PROTOCOL, id="type"),
+        pytest.param({"phase": "Paused"}, ErrorCode.COORDINATOR_NOT_AVAILABLE, id="state"),
+    ],
+)
+async def test_a_cached_group_is_not_changed_after_a_later_version_has_rewritten_it(
+    engine: Engine, valkey: Server, fields: dict[str, str], join_error: ErrorCode
+) -> None:
+    await Member(engine.groups, "g", "a").enter()
+    rewrite_group(valkey, "g", fields)
+    before = valkey.command("GET", "rb:{g:g}:state")
+    assert await error_of(Member(engine.groups, "g", "b").enter()) is join_error
+    [error] = await engine.groups.delete(["g"])
+    assert error is not None
+    assert error.code is ErrorCode.UNSUPPORTED_VERSION
+    assert valkey.command("GET", "rb:{g:g}:state") == before
 
 
 async def test_a_group_of_a_later_version_disturbs_no_other(valkey: Server, caplog: pytest.LogCaptureFixture) -> None:
