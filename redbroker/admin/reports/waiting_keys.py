@@ -68,7 +68,24 @@ async def load_reports(engine: Engine, name: str, group: Group) -> dict[str, Key
     if group.type != "consumer":
         return {}
     sdk_members = [member.id for member in group.members.values() if get_label(member)]
-    return await load_key_reports(engine.activity, name, sdk_members)
+    return _drop_moved_keys(await load_key_reports(engine.activity, name, sdk_members))
+
+
+def _drop_moved_keys(reports: Mapping[str, KeyReport]) -> dict[str, KeyReport]:
+    """Return the reports with each record in one of them: that of the member in which it began to fail last.
+
+    A member still lists the keys of a partition that has moved away, until its next report.
+    """
+    failures = [(key.since_ms, key.position, member_id) for member_id in reports for key in reports[member_id].oldest]
+    owners = {position: member_id for _, position, member_id in sorted(failures)}
+    trimmed = {}
+    for member_id, report in reports.items():
+        own_keys = [key for key in report.oldest if owners[key.position] == member_id]
+        moved_causes = Counter(key.cause for key in report.oldest if owners[key.position] != member_id)
+        keys = [key._replace(cause_count=key.cause_count - moved_causes[key.cause]) for key in own_keys]
+        if keys:
+            trimmed[member_id] = KeyReport(report.key_count - moved_causes.total(), report.dlq, keys)
+    return trimmed
 
 
 async def load_lasting_reports(
@@ -83,7 +100,7 @@ async def load_lasting_reports(
     stored_reports = await engine.activity.read(name, "outages")
     now_ms = await engine.activity.now_ms(name) if stored_reports else 0
     reports = {}
-    former_keys = []
+    lasting_keys = []
     for report_name, stored in stored_reports.items():
         report = decode_key_report(stored.text) if report_name.endswith(NAME_SUFFIX) else None
         if report is None:
@@ -91,9 +108,8 @@ async def load_lasting_reports(
         member_id = report_name.removesuffix(NAME_SUFFIX)
         if member_id in member_ids and now_ms - stored.time_ms <= FRESH_MS:
             reports[member_id] = report
-        else:
-            former_keys += [key for key in report.oldest if key.needs_fix(stored.time_ms) and _is_open(key, group_lag)]
-    return _add_former_keys(reports, former_keys)
+        lasting_keys += [key for key in report.oldest if key.needs_fix(stored.time_ms) and _is_open(key, group_lag)]
+    return _add_lasting_keys(_drop_moved_keys(reports), lasting_keys)
 
 
 def _is_open(key: ReportedKey, group_lag: GroupLag) -> bool:
@@ -104,9 +120,9 @@ def _is_open(key: ReportedKey, group_lag: GroupLag) -> bool:
     return lag.first_offset <= key.offset < lag.high_watermark
 
 
-def _add_former_keys(reports: Mapping[str, KeyReport], former_keys: list[ReportedKey]) -> dict[str, KeyReport]:
+def _add_lasting_keys(reports: Mapping[str, KeyReport], lasting_keys: list[ReportedKey]) -> dict[str, KeyReport]:
     """Return the reports with the first failure of each record, and with the keys of `NO_MEMBER`."""
-    first_failures = {key.position: key for key in sorted(former_keys, key=lambda key: -key.since_ms)}
+    first_failures = {key.position: key for key in sorted(lasting_keys, key=lambda key: -key.since_ms)}
     completed = {}
     for member_id, report in reports.items():
         keys = [key._replace(since_ms=first_failures.get(key.position, key).since_ms) for key in report.oldest]

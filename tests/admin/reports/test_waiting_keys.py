@@ -7,11 +7,14 @@ import time
 import pytest
 
 from redbroker import Connection, RedBroker, Retry
+from redbroker.admin.giving_up import find_waiting_key
+from redbroker.admin.reports import ReportRequest
+from redbroker.admin.reports.groups import load_snapshot
 from redbroker.admin.reports.problems import waiting_work
 from redbroker.admin.reports.waiting_keys import summarize_keys
 from redbroker.app.handlers import key_reporter
 from redbroker.engine.groups import key_reports
-from redbroker.engine.groups.key_reports import KeyReport, ReportedKey
+from redbroker.engine.groups.key_reports import NAME_SUFFIX, KeyReport, ReportedKey, encode_key_report
 from tests.admin.reports.problems.test_left_behind import find
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -73,6 +76,49 @@ async def test_the_problem_outlasts_deploys_and_ends_with_the_fix(
 
 
 KEY = ReportedKey("orders", 0, 7, "ann", 1_000, 3, "KeyError", 1, is_outage=False, cause="KeyError", cause_count=1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("other_records", "count"),
+    [([(0, 0)], 1), ([(0, 0), (1, 0)], 2), ([(0, 1)], 2), ([(1, 0)], 2)],
+    ids=["the same record", "the same and another", "another offset", "another partition"],
+)
+async def test_a_record_that_two_members_report_counts_once(
+    valkey: Server, other_records: list[tuple[int, int]], count: int
+) -> None:
+    """A member still lists the keys of a partition that has moved away, until its next report."""
+    async with Connection(valkey.url) as connection, build_shop(valkey.url) as app, build_shop(valkey.url):
+
+        async def describe() -> dict:
+            return await load_snapshot(connection.engine, ReportRequest("shop"))
+
+        async def is_shared() -> bool:
+            return len({row["member"] for row in (await describe())["partitions"]} - {None}) == 2
+
+        async def is_waiting() -> bool:
+            return bool((await describe())["waiting_keys"])
+
+        await until(is_shared)
+        await app.send("orders", 1, key="ann", partition=0)
+        await until(is_waiting)
+        snapshot = await describe()
+        [row] = snapshot["waiting_keys"]
+        [other_member] = {partition["member"] for partition in snapshot["partitions"]} - {row["member"]}
+        since_ms = row["since_ms"] - 3_600_000
+        key = KEY._replace(since_ms=since_ms, cause=row["cause"], cause_count=len(other_records))
+        keys = [key._replace(partition=partition, offset=offset) for partition, offset in other_records]
+        report = encode_key_report(KeyReport(len(keys), "orders.dlq", keys))
+        await connection.engine.store_group_reports("shop", "outages", {other_member + NAME_SUFFIX: report})
+
+        [problem] = await find(connection)
+        assert (problem["id"], problem["count"]) == ("waiting_keys:shop", count)
+        assert problem["since_ms"] == pytest.approx(since_ms, abs=60_000)
+        snapshot = await describe()
+        assert snapshot["waiting_key_count"] == count
+        assert [listed["cause_keys"] for listed in snapshot["waiting_keys"]] == [count] * count
+        # A request to give the record up goes to the member of its row.
+        assert find_waiting_key(snapshot, "orders", 0, 0)["member"] == row["member"]
 
 
 def test_each_key_counts_in_one_topic() -> None:
