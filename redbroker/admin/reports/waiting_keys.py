@@ -72,20 +72,28 @@ async def load_reports(engine: Engine, name: str, group: Group) -> dict[str, Key
 
 
 def _drop_moved_keys(reports: Mapping[str, KeyReport]) -> dict[str, KeyReport]:
-    """Return the reports with each record in one of them: that of the member in which it began to fail last.
+    """Return the reports without the keys that another member has taken over, and lists too.
 
     A member still lists the keys of a partition that has moved away, until its next report.
     """
-    failures = [(key.since_ms, key.position, member_id) for member_id in reports for key in reports[member_id].oldest]
-    owners = {position: member_id for _, position, member_id in sorted(failures)}
+    owners = _find_owners(reports)
     trimmed = {}
     for member_id, report in reports.items():
         own_keys = [key for key in report.oldest if owners[key.position] == member_id]
         moved_causes = Counter(key.cause for key in report.oldest if owners[key.position] != member_id)
         keys = [key._replace(cause_count=key.cause_count - moved_causes[key.cause]) for key in own_keys]
+        own_count = report.key_count - moved_causes.total()
         if keys:
-            trimmed[member_id] = KeyReport(report.key_count - moved_causes.total(), report.dlq, keys)
+            trimmed[member_id] = KeyReport(own_count, report.dlq, keys)
+        elif own_count:  # its unlisted keys may still be its own, and they count only beside listed ones
+            trimmed[member_id] = report
     return trimmed
+
+
+def _find_owners(reports: Mapping[str, KeyReport]) -> dict[tuple[str, int, int], str]:
+    """Return, for the position of each listed record, the member in which it began to fail last."""
+    failures = [(key.since_ms, key.position, member_id) for member_id in reports for key in reports[member_id].oldest]
+    return {position: member_id for _, position, member_id in sorted(failures)}
 
 
 async def load_lasting_reports(

@@ -11,7 +11,7 @@ from redbroker.admin.giving_up import find_waiting_key
 from redbroker.admin.reports import ReportRequest
 from redbroker.admin.reports.groups import load_snapshot
 from redbroker.admin.reports.problems import waiting_work
-from redbroker.admin.reports.waiting_keys import summarize_keys
+from redbroker.admin.reports.waiting_keys import _drop_moved_keys, summarize_keys
 from redbroker.app.handlers import key_reporter
 from redbroker.engine.groups import key_reports
 from redbroker.engine.groups.key_reports import NAME_SUFFIX, KeyReport, ReportedKey, encode_key_report
@@ -41,12 +41,12 @@ async def test_the_problem_outlasts_deploys_and_ends_with_the_fix(
     monkeypatch.setattr(key_reporter, "REFRESH_S", 0.05)
     async with Connection(valkey.url) as connection:
 
-        async def count_reporters() -> int:
-            """Return how many members have reported only keys that need a fix."""
+        async def count_reporters(key_count: int = 1) -> int:
+            """Return how many members have reported at least so many keys, all of which need a fix."""
             count = 0
             for name, stored in (await connection.engine.activity.read("shop", "outages")).items():
                 report = key_reports.decode_key_report(stored.text)
-                if report and "former" not in name:
+                if report and "former" not in name and report.key_count >= key_count:
                     count += all(key.needs_fix(stored.time_ms - 500) for key in report.oldest)
             return count
 
@@ -65,7 +65,7 @@ async def test_the_problem_outlasts_deploys_and_ends_with_the_fix(
         async with build_shop(valkey.url) as app:
             for partition in range(2):
                 await app.send("orders", 1, key=f"k{partition}", partition=partition)
-            await until(count_reporters)
+            await until(lambda: count_reporters(key_count=2))
             failed_ms = time.time() * 1000
             async with build_shop(valkey.url):
                 await until(is_shared)
@@ -119,6 +119,13 @@ async def test_a_record_that_two_members_report_counts_once(
         assert [listed["cause_keys"] for listed in snapshot["waiting_keys"]] == [count] * count
         # A request to give the record up goes to the member of its row.
         assert find_waiting_key(snapshot, "orders", 0, 0)["member"] == row["member"]
+
+
+def test_unlisted_keys_still_count_when_the_listed_ones_have_moved() -> None:
+    new_report = KeyReport(1, None, [KEY._replace(since_ms=2_000)])
+    assert _drop_moved_keys({"old": KeyReport(1, None, [KEY]), "new": new_report}) == {"new": new_report}
+    reports = _drop_moved_keys({"old": KeyReport(60, None, [KEY]), "new": new_report})
+    assert reports["old"].key_count >= 59
 
 
 def test_each_key_counts_in_one_topic() -> None:
