@@ -72,28 +72,35 @@ async def load_reports(engine: Engine, name: str, group: Group) -> dict[str, Key
 
 
 def _drop_moved_keys(reports: Mapping[str, KeyReport]) -> dict[str, KeyReport]:
-    """Return the reports without the keys that another member has taken over, and lists too.
+    """Return the reports, in which a record that two members list is left to its new owner.
 
-    A member still lists the keys of a partition that has moved away, until its next report.
+    The former owner still lists the keys of a partition that has moved away, until its next report.
     """
     owners = _find_owners(reports)
-    trimmed = {}
+    trimmed_reports = {}
     for member_id, report in reports.items():
-        own_keys = [key for key in report.oldest if owners[key.position] == member_id]
-        moved_causes = Counter(key.cause for key in report.oldest if owners[key.position] != member_id)
-        keys = [key._replace(cause_count=key.cause_count - moved_causes[key.cause]) for key in own_keys]
-        own_count = report.key_count - moved_causes.total()
-        if keys:
-            trimmed[member_id] = KeyReport(own_count, report.dlq, keys)
-        elif own_count:  # its unlisted keys may still be its own, and they count only beside listed ones
-            trimmed[member_id] = report
-    return trimmed
+        moved_keys = [key for key in report.oldest if owners[key.position] != member_id]
+        trimmed = _remove_keys(report, moved_keys)
+        if trimmed.oldest:
+            trimmed_reports[member_id] = trimmed
+        elif trimmed.key_count:
+            # Only unlisted keys are left. A report must list a key, so this one stays whole and they still count.
+            trimmed_reports[member_id] = report
+    return trimmed_reports
 
 
 def _find_owners(reports: Mapping[str, KeyReport]) -> dict[tuple[str, int, int], str]:
-    """Return, for the position of each listed record, the member in which it began to fail last."""
+    """Return the member that has each listed record, by position: the one in which it began to fail last."""
     failures = [(key.since_ms, key.position, member_id) for member_id in reports for key in reports[member_id].oldest]
-    return {position: member_id for _, position, member_id in sorted(failures)}
+    return {position: member_id for _, position, member_id in sorted(failures)}  # a later one replaces an earlier one
+
+
+def _remove_keys(report: KeyReport, removed_keys: list[ReportedKey]) -> KeyReport:
+    """Return a report that neither lists nor counts these keys."""
+    removed_causes = Counter(key.cause for key in removed_keys)
+    kept_keys = [key for key in report.oldest if key not in removed_keys]
+    recounted_keys = [key._replace(cause_count=key.cause_count - removed_causes[key.cause]) for key in kept_keys]
+    return KeyReport(report.key_count - len(removed_keys), report.dlq, recounted_keys)
 
 
 async def load_lasting_reports(
