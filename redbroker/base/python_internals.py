@@ -10,6 +10,7 @@ import atexit
 import inspect
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from types import FrameType
 from typing import Any, TypeVar
 
@@ -48,9 +49,15 @@ def mark_as_async(function: T) -> T:
     return function
 
 
-def lacks_executor(loop: asyncio.AbstractEventLoop) -> bool:
-    """Return whether the event loop has no default executor yet. False for a loop that hides this, such as uvloop."""
-    return getattr(loop, "_default_executor", "hidden") is None
+def has_standard_executor(loop: asyncio.AbstractEventLoop) -> bool:
+    """Return whether the choice of the default executor is left to asyncio, which may have created it already.
+
+    False for a loop that hides its executor, such as uvloop.
+    """
+    executor = getattr(loop, "_default_executor", "hidden")
+    if executor is None:
+        return True
+    return type(executor) is ThreadPoolExecutor and executor._thread_name_prefix == "asyncio"
 
 
 def forget_running_loop() -> None:

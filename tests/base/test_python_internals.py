@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 from unittest.mock import AsyncMock, create_autospec
 
 import pytest
 
 from redbroker.base.background import get_running_loop_or_none
-from redbroker.base.python_internals import FutureMixin, forget_running_loop, lacks_executor, mark_as_async
+from redbroker.base.python_internals import FutureMixin, forget_running_loop, has_standard_executor, mark_as_async
 
 pytestmark = pytest.mark.slow
 
@@ -50,14 +51,16 @@ def test_the_mock_of_a_marked_function_is_async() -> None:
     assert isinstance(create_autospec(Service)().send, AsyncMock)
 
 
-def test_an_event_loop_has_no_executor_until_it_needs_one() -> None:
-    async def before_and_after() -> tuple[bool, bool]:
+def test_an_event_loop_has_the_standard_executor_until_the_program_sets_one() -> None:
+    async def look_three_times() -> tuple[bool, bool, bool]:
         loop = asyncio.get_running_loop()
-        before = lacks_executor(loop)
+        before_use = has_standard_executor(loop)
         await asyncio.to_thread(int)
-        return before, lacks_executor(loop)
+        after_use = has_standard_executor(loop)
+        loop.set_default_executor(ThreadPoolExecutor())
+        return before_use, after_use, has_standard_executor(loop)
 
-    assert asyncio.run(before_and_after()) == (True, False)
+    assert asyncio.run(look_three_times()) == (True, True, False)
 
 
 def test_no_event_loop_runs_after_it_is_forgotten() -> None:

@@ -20,7 +20,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, Protocol, TypeVar
 
 from redbroker.app.calls.timed_out_calls import TimedOutCalls
-from redbroker.base.python_internals import lacks_executor
+from redbroker.base.python_internals import has_standard_executor
 from redbroker.base.tracebacks import release_frames
 from redbroker.client.errors import to_ordinary_exception
 
@@ -56,7 +56,7 @@ def install_context_executor(loop: asyncio.AbstractEventLoop) -> None:
     What a handler sends from such a thread then joins the handler's transaction. If the program has set a default
     executor of its own, that one is not replaced.
     """
-    if lacks_executor(loop):
+    if has_standard_executor(loop):  # the threads of the former one end when their calls are done
         loop.set_default_executor(ContextExecutor(thread_name_prefix="asyncio"))
 
 

@@ -8,6 +8,7 @@ import inspect
 import os
 import threading
 from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -93,6 +94,42 @@ async def test_each_way_of_sending_joins_the_transaction(plain: bool, way: str) 
         await t.advance(10)
         assert await t.sent("invoices") == ["invoice"]
         assert len(t.failures) == 1
+
+
+async def test_a_send_from_the_executor_joins_the_transaction_if_the_url_has_a_host_name(valkey: Server) -> None:
+    """To resolve the name, asyncio creates its default executor before the first handler starts."""
+    app = RedBroker(valkey.url.replace("127.0.0.1", "localhost"))
+    orders = app.topic("orders", value=str, partitions=1)
+    invoices = app.topic("invoices", value=str, partitions=1)
+    received = []
+
+    @orders.subscribe(group="billing", exactly_once=True, retry=Retry(attempts=2, backoff_s=0.1), dlq="orders.dlq")
+    async def bill(order: str, ctx: Context) -> None:
+        await asyncio.get_running_loop().run_in_executor(None, invoices.blocking.send, f"attempt {ctx.attempt}")
+        if ctx.attempt == 1:
+            raise ValueError("the price is missing")
+
+    @invoices.subscribe(group="accounts")
+    async def book(invoice: str) -> None:
+        received.append(invoice)
+
+    async with app:
+        await orders.send("tea")
+        await until(lambda: "attempt 2" in received)
+    assert received == ["attempt 2"]
+
+
+async def test_the_executor_that_a_program_has_set_stays(valkey: Server) -> None:
+    loop = asyncio.get_running_loop()
+    loop.set_default_executor(ThreadPoolExecutor(thread_name_prefix="shop"))
+    app = RedBroker(valkey.url)
+
+    @app.topic("orders", value=str, partitions=1).subscribe(group="billing", exactly_once=True)
+    async def bill(order: str) -> None: ...
+
+    async with app:
+        thread = await loop.run_in_executor(None, threading.current_thread)
+    assert thread.name.startswith("shop")
 
 
 @pytest.mark.parametrize("way", PLAIN)
