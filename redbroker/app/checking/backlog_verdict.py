@@ -83,7 +83,9 @@ def _find_lost_fields(backlog: Backlog, old_readers: Sequence[Party], new_reader
 
 def _explain_defaults(node: Node, old_classes: Sequence[Node], value: dict[str, Any]) -> Iterator[tuple[str, str]]:
     """Yield the name of each field that a value lacks, and may have under another name. With it, yield what it has."""
-    old_fields = [field for old_class in old_classes for field in old_class.fields]
+    # Without tags, a value selects all classes of a union. The fields of the others are not this one's to lose.
+    predecessors = [old_class for old_class in old_classes if old_class.name == node.name] or old_classes
+    old_fields = [field for old_class in predecessors for field in old_class.fields]
     read_keys = {key for field in node.fields for key in field.keys}
     dropped_keys = {key for field in old_fields for key in field.keys if key in value} - read_keys
     for field in node.fields:

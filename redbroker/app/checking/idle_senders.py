@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from redbroker.app.checking.findings import History, compare_parties
-from redbroker.app.checking.pairs import VERBS, name_service
+from redbroker.app.checking.pairs import VERBS, is_spared, name_service
 from redbroker.app.checking.parties import is_explained
 from redbroker.app.checking.results import Result, name_reader
 from redbroker.app.shapes.compare import Finding
@@ -37,8 +37,7 @@ def check_idle_senders(parties: TopicParties) -> Iterator[Result]:
         return
     old_senders = [party for party in parties.idle_senders if party.is_own]
     for reader in parties.readers:
-        # A job that an old worker cannot call waits for a new one.
-        if not (reader.is_own and reader.is_running) or reader.has_functions:
+        if is_spared(reader):
             continue
         history = History(senders=old_senders)
         if findings := _compare(parties.new_idle_sender, reader, history, parties, counterparts=old_senders):

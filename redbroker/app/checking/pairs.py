@@ -28,14 +28,18 @@ def check_pairs(parties: TopicParties) -> list[Result]:
     results = []
     if parties.new_sender is not None:
         for reader in parties.readers:
-            # A job that an old worker cannot call waits for a new one.
-            is_spared = reader.is_own and (reader.has_functions or not reader.is_running)
-            if not is_spared:
+            if not is_spared(reader):
                 results.append(_check_as_sender(parties.new_sender, reader, parties))
     senders = [sender for sender in parties.senders if sender.is_running or not sender.is_own]
     for reader in parties.new_readers:
         results += _check_as_reader(senders, reader, parties)
     return _keep_worst(results)
+
+
+def is_spared(reader: Party) -> bool:
+    """Return whether a deployed reader need not read what this app sends."""
+    # A job that an old worker cannot call waits for a new one.
+    return reader.is_own and (reader.has_functions or not reader.is_running)
 
 
 def decide_verdict(findings: Sequence[Finding]) -> Verdict:

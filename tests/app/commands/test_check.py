@@ -432,6 +432,29 @@ def test_a_rename_in_one_of_several_types_gets_the_advice_for_a_rename(services:
         services.deploy("shop", step, f"send(Due({name}=9))")
 
 
+def test_a_waiting_record_of_a_union_without_tags_loses_only_fields_of_its_class(services: Services) -> None:
+    def write(field: str) -> str:
+        return textwrap.dedent(f"""
+            class Placed(BaseModel):
+                cents: int
+                {field}
+            class Cancelled(BaseModel):
+                reason: str
+                note: str = ""
+            orders = app.topic("orders", key=str, value=Placed | Cancelled)
+            orders.subscribe(group="shop")(lambda event: None)
+        """)
+
+    old = write("note: str = ''")
+    services.deploy("shop", old, "orders.send(Cancelled(reason='late'), key='ann', delay='1h')")
+    services.stop("shop")
+    services.require_safe("shop", write("note: str = ''; coupon: str = ''"))
+
+    services.deploy("shop", old, "orders.send(Placed(cents=1, note='gift'), key='ann', delay='1h')")
+    services.stop("shop")
+    assert "Placed.remark takes its default" in services.require_break("shop", write("remark: str = ''"))
+
+
 def test_one_rename_is_reported_once_and_blames_only_its_type(services: Services) -> None:
     def write_other(code: str) -> str:
         return code.replace('orders.subscribe(group="shop")(lambda event: None)', "")
@@ -478,6 +501,22 @@ def test_a_running_app_that_has_not_sent_yet_may_send_the_old_form(services: Ser
     services.deploy("shop", renamed)
     services.start("web", old.replace('orders.subscribe(group="shop")', ""))
     wait_until(lambda: "service web does not" in services.check("shop", renamed).out, WAIT_S)
+
+
+def test_a_version_that_has_not_sent_yet_may_send_its_new_form_to_other_services(services: Services) -> None:
+    old = write_deadlines("hold: int")
+    renamed = write_deadlines("hold_id: int")
+    services.run("topic create orders")
+    services.deploy("billing", old.replace('group="shop"', 'group="billing"'))
+    services.require_safe("shop", old)
+    result = services.check("shop", renamed, "--strict")
+    assert (result.code, "0 breaking" in result.out) == (3, True), result.out
+    assert "(service billing) may not be able to read what this app can send" in result.out
+
+    # Now the type has a known sender, so this app counts only as a reader.
+    sender = write_deadlines("hold: int; hold_id: int").replace('orders.subscribe(group="shop")', "")
+    services.deploy("web", sender, "orders.send(Due(hold=7, hold_id=7), key='ann')")
+    wait_until(lambda: services.check("shop", renamed, "--strict").code == 0, WAIT_S)
 
 
 def test_a_delivered_event_of_an_earlier_version_is_no_break(services: Services) -> None:
