@@ -27,9 +27,8 @@ def check_pairs(parties: TopicParties) -> list[Result]:
     """Return a result for each pair. Of the versions of one service, only those with the worst verdict are named."""
     results = []
     if parties.new_sender is not None:
-        for reader in parties.readers:
-            if not is_spared(reader):
-                results.append(_check_as_sender(parties.new_sender, reader, parties))
+        readers = [reader for reader in parties.readers if not is_spared(reader)]
+        results += [_check_as_sender(parties.new_sender, reader, parties) for reader in readers]
     senders = [sender for sender in parties.senders if sender.is_running or not sender.is_own]
     for reader in parties.new_readers:
         results += _check_as_reader(senders, reader, parties)
