@@ -41,16 +41,16 @@ def reader(connection: Connection, *topics: str, **settings: Any) -> Consumer:
     return Consumer(*topics, storage=connection, **{"auto_offset_reset": "earliest", **settings})
 
 
-async def records(consumer: Consumer, count: int) -> list[ConsumerRecord]:
+async def records(consumer: Consumer, count: int, timeout_s: float = 10) -> list[ConsumerRecord]:
     found: list[ConsumerRecord] = []
-    async with asyncio.timeout(10):
+    async with asyncio.timeout(timeout_s):
         while len(found) < count:
             found += await consumer.getmany(count - len(found))
     return found
 
 
-async def values(consumer: Consumer, count: int) -> list[Any]:
-    return [each.value for each in await records(consumer, count)]
+async def values(consumer: Consumer, count: int, timeout_s: float = 10) -> list[Any]:
+    return [each.value for each in await records(consumer, count, timeout_s)]
 
 
 async def committed(connection: Connection, group: str) -> dict[TopicPartition, int]:

@@ -112,7 +112,7 @@ async def through_worker(settings: Settings, client_id: str) -> AsyncIterator[Re
         target = target._replace(tls=partial(Loopback, Server(engine, settings), tasks))  # for `connected`
         async with RemoteEngine.open(settings, Brokers(target, only_one=True)) as remote:
             for own, whole in [(remote, engine), *((getattr(remote, name), getattr(engine, name)) for name in PARTS)]:
-                own.__class__ = type("Lent", (type(own),), {"__getattr__": partial(getattr, whole)})
+                own.__class__ = type("Lent", (type(own),), {"__getattr__": staticmethod(partial(getattr, whole))})
             for name in ("create", "delete", "grow"):
                 setattr(remote.topics, name, partial(_known_at_once, remote, getattr(engine.topics, name)))
             yield remote

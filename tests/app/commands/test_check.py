@@ -522,8 +522,8 @@ def test_a_version_that_has_not_sent_yet_may_send_its_new_form_to_other_services
 def test_a_delivered_event_of_an_earlier_version_is_no_break(services: Services) -> None:
     accepting = write_deadlines('hold_id: int = Field(validation_alias=AliasChoices("hold", "hold_id"))')
     renamed = write_deadlines("hold_id: int")
-    services.deploy("shop", write_deadlines("hold: int"), "orders.send(Due(hold=7), key='ann', delay='5s')")
     services.deploy("shop", accepting, "orders.send(Paid(hold=1), key='ann')")
+    services.produce("orders", 'ann={"type": "due", "hold": 7}')  # as a delayed event of the earlier version arrives
     services.wait_until_handled("shop", renamed)
     result = services.check("shop", renamed)
     assert (result.code, "an earlier version" in result.out) == (0, True), result.out

@@ -16,6 +16,7 @@ from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.client.connection import Connection
 from redbroker.client.producer.batch import Batch
 from redbroker.client.producer.partition_queue import PartitionQueue
+from redbroker.engine.log.appends import WORKER_GONE_S
 from tests.support.reading import committed, orders, reader, values
 from tests.support.servers import Server
 from tests.support.waiting import until
@@ -170,7 +171,8 @@ async def test_with_keep_order_a_rejected_result_is_retried_before_the_next_reco
     async with billing.app, reader(connection, "receipts") as receipts:
         for start in range(0, len(sent), 10):  # handlers run ahead again when no record waits any more
             await billing.send(*sent[start : start + 10])
-            stored += await values(receipts, 10)
+            # With kafka://, a new worker at first waits for the batch that a gap in the sequences stands for.
+            stored += await values(receipts, 10, timeout_s=WORKER_GONE_S + 10)
     assert sort_by_key(billing.charged) == sort_by_key(expected_calls)
     assert sort_by_key(stored) == sort_by_key(sent)
     assert list((await committed(connection, "billing")).values()) == [len(sent)]

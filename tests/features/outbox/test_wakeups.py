@@ -137,7 +137,7 @@ async def test_all_steps_of_an_idle_relay_make_at_most_two_statements_a_second(
         await until(lambda: is_asleep(service))
         watch.statements.clear()
         began_s = now_s()
-        await asyncio.sleep(4)
+        await asyncio.sleep(9)  # some steps come together every few seconds, and would dominate a short time
         assert len(watch.statements) <= 2 * (now_s() - began_s)
 
 
