@@ -39,6 +39,8 @@ def unpack(commit: str, tree: Path) -> None:
     if commit in COMMITS_WITH_OLD_ADVICE:
         edits |= ADVICE_EDITS
     for path in tree.glob("tests/**/*.py"):
+        if path.parent == tree / "tests/system/earlier":  # the release's own list of edits
+            continue
         source = path.read_text()
         for old, new in edits.items():
             source = source.replace(old, new)

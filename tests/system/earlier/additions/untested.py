@@ -6,8 +6,10 @@ This file is copied into the files of a release, so `tests`, `examples` and the 
 from __future__ import annotations
 
 import ast
+import asyncio
 import os
 import re
+import runpy
 import shutil
 import subprocess
 import sys
@@ -318,3 +320,28 @@ def test_a_task_of_django_runs_only_after_a_commit(block: str, tmp_path: Path) -
     databases = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": str(tmp_path / "tasks")}}
     settings = f"DATABASES = {databases!r}\n{block}"
     assert run_with_task_settings(DJANGO_TASK_IN_OUTBOX, settings, tmp_path) == "[['tea'], {}]\n"
+
+
+@for_each_block(r"\Aawait checkout\.send\(Overdue")
+async def test_a_deadline_comes_after_its_delay(block: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)  # the example creates its database there
+    saga = runpy.run_module("examples.services.saga", alter_sys=True)
+    async with saga["app"].test() as t:
+        await run(block, "deadline", saga)
+        assert await t.sent(saga["checkout"]) == []
+        await t.advance("16m")
+        assert await t.sent(saga["checkout"]) == [saga["Overdue"](7)]
+    saga["engine"].dispose()
+
+
+@for_each_block(r"\A# ask\.py\n")
+async def test_a_request_gets_its_reply_in_time(block: str, valkey: Server, tmp_path: Path) -> None:
+    from tests.manual.test_deadlines_page import MODULES, PAGE, running_service
+
+    for module in MODULES:  # the first line of each names its file
+        (tmp_path / module.split()[1]).write_text(module.replace("RedBroker()", f"RedBroker({valkey.url!r})"))
+    patient_script = (tmp_path / "ask.py").read_text().replace('timeout="2s"', 'timeout="60s"')
+    async with running_service("pricing:app", tmp_path, PAGE):
+        await asyncio.to_thread(run_python, "-c", patient_script, folder=tmp_path)  # until the service has started
+        output = await asyncio.to_thread(run_python, "ask.py", folder=tmp_path)
+    assert output.splitlines() == re.findall(r"print\(.*  # (.*)", block)
