@@ -50,7 +50,8 @@ async def records(consumer: Consumer, count: int, timeout_s: float = 10) -> list
 
 
 async def values(consumer: Consumer, count: int, timeout_s: float = 10) -> list[Any]:
-    return [each.value for each in await records(consumer, count, timeout_s)]
+    found = await records(consumer, count, timeout_s)
+    return [record.value for record in found]
 
 
 async def committed(connection: Connection, group: str) -> dict[TopicPartition, int]:

@@ -171,7 +171,7 @@ async def test_with_keep_order_a_rejected_result_is_retried_before_the_next_reco
     async with billing.app, reader(connection, "receipts") as receipts:
         for start in range(0, len(sent), 10):  # handlers run ahead again when no record waits any more
             await billing.send(*sent[start : start + 10])
-            # With kafka://, a new worker at first waits for the batch that a gap in the sequences stands for.
+            # A rejected batch leaves a gap in the sequences. With kafka://, a new worker first waits for it to close.
             stored += await values(receipts, 10, timeout_s=WORKER_GONE_S + 10)
     assert sort_by_key(billing.charged) == sort_by_key(expected_calls)
     assert sort_by_key(stored) == sort_by_key(sent)
