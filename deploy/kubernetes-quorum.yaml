@@ -116,7 +116,7 @@ spec:
         - name: NODE_NAME
           valueFrom:
             fieldRef: {fieldPath: spec.nodeName}
-        image: redbroker:0.11.0
+        image: redbroker:0.12.0
         name: voter
         ports:
         - {containerPort: 6400, name: voter}
@@ -181,7 +181,7 @@ spec:
       containers:
       - args: [cluster, init, --voters, 'voter-0.voter:6400,voter-1.voter:6400,voter-2.voter:6400', --shard,
           'valkey-0.valkey:6379,valkey-1.valkey:6379,valkey-2.valkey:6379']
-        image: redbroker:0.11.0
+        image: redbroker:0.12.0
         name: cluster-init
         resources:
           limits: {memory: 256Mi}

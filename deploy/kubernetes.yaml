@@ -64,7 +64,7 @@ spec:
         - {name: REDBROKER_CONSOLE, value: read}
         envFrom:
         - secretRef: {name: redbroker-bucket, optional: true}
-        image: redbroker:0.11.0
+        image: redbroker:0.12.0
         lifecycle:
           preStop:
             exec:

@@ -1,3 +1,3 @@
 """The version of RedBroker. `pyproject.toml` has the same one."""
 
-VERSION = "0.11.0"
+VERSION = "0.12.0"

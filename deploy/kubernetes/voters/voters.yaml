@@ -28,7 +28,7 @@ spec:
           labelSelector: {matchLabels: {app: voter}}
       containers:
         - name: voter
-          image: redbroker:0.11.0
+          image: redbroker:0.12.0
           args: [voter, --host, 0.0.0.0, --data-dir, /data/voter]
           env:
             - {name: REDBROKER_ALLOW_ANONYMOUS, value: "true"}
@@ -68,7 +68,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 10001, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: cluster-init
-          image: redbroker:0.11.0
+          image: redbroker:0.12.0
           args: [cluster, init, --voters, "voter-0.voter:6400,voter-1.voter:6400,voter-2.voter:6400",
                  --shard, "valkey-0.valkey:6379,valkey-1.valkey:6379,valkey-2.valkey:6379"]
           resources: {requests: {cpu: 100m, memory: 64Mi}, limits: {memory: 256Mi}}

@@ -49,7 +49,7 @@ spec:
           labelSelector: {matchLabels: {app: redbroker}}
       containers:
         - name: worker
-          image: redbroker:0.11.0  # with `latest`, Kubernetes ignores an image that was loaded onto the node
+          image: redbroker:0.12.0  # with `latest`, Kubernetes ignores an image that was loaded onto the node
           env:
             - {name: POD, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
             - {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
