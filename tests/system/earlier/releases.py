@@ -8,6 +8,7 @@ RELEASES = {
     "0.9.0": "00e529e4",
     "0.10.0": "6f0c4520",
     "0.11.0": "4305c641",
+    "0.12.0": "de9a0886",
 }
 """The commit of each release, as in docs/guides/install.md. `make release` updates from the last one."""
 
