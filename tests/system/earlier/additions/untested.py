@@ -334,7 +334,7 @@ async def test_a_deadline_comes_after_its_delay(block: str, tmp_path: Path, monk
     saga["engine"].dispose()
 
 
-@for_each_block(r"\A# ask\.py\n")
+@for_each_block(r"\A# ask\.py\n", "docs/guides/deadlines-and-requests.md")
 async def test_a_request_gets_its_reply_in_time(block: str, valkey: Server, tmp_path: Path) -> None:
     from tests.manual.test_deadlines_page import MODULES, PAGE, running_service
 
