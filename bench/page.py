@@ -141,7 +141,8 @@ inserts, one transaction after another, and no broker. SQLAlchemy and Django use
 
 *With fsync*, Valkey has `appendfsync always`, and PostgreSQL its defaults; in the other rows, neither waits for its
 disk. A request is a call of FastAPI or Django without a socket or middleware. All processes share the cores. Rates are
-medians of five turns in one round. [Decision 52](decisions/0052-one-transaction.md) says where the time goes."""
+medians of five turns in one round. The speed of the machine can change by half from one row to the next, so compare the
+ratios. [Decision 52](decisions/0052-one-transaction.md) says where the time goes."""
 BESIDE_FASTSTREAM = """\
 A handler gets a Pydantic model, and returns another one as its result. One process runs it, on one Valkey over TCP.
 Both libraries keep the order of each key, and acknowledge an event only after its result is stored. A lone event is
