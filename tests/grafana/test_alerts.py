@@ -15,8 +15,8 @@ import pytest
 import yaml
 
 from grafana.alerts import ALERTS
-from tests.support.firing import RULES, evaluate_rules
-from tests.support.installations import INSTALLATIONS, add_labels, place, share_prometheus
+from tests.support.firing import RULES, build_rule_settings, evaluate_rules
+from tests.support.installations import INSTALLATIONS, OTHER_CLUSTER, SHOP, add_labels, place, share_prometheus
 from tests.support.servers import free_port, wait_until
 from tests.support.tools import need
 
@@ -49,6 +49,15 @@ def build_test(
     }
 
 
+def run_promtool(folder: Path, settings: Mapping[str, object], tests: Sequence[Mapping[str, object]]) -> None:
+    """Assert that these tests of the rules pass."""
+    need("promtool")
+    file = folder / "test.yml"
+    file.write_text(json.dumps({**settings, "tests": tests}))
+    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 def check_firing(
     folder: Path, series: Mapping[str, str], expected: Mapping[int, Sequence[str]], every_s: int = STEP_S
 ) -> None:
@@ -56,13 +65,8 @@ def check_firing(
 
     The same alerts must fire in an installation without labels, and in those of `share_prometheus`.
     """
-    need("promtool")
     tests = [build_test(series, expected, [""]), build_test(share_prometheus(series), expected, INSTALLATIONS)]
-    rules = str(ROOT / "grafana" / "alerts.yml")
-    file = folder / "test.yml"
-    file.write_text(json.dumps({"rule_files": [rules], "evaluation_interval": f"{every_s}s", "tests": tests}))
-    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    run_promtool(folder, build_rule_settings(RULES, every_s), tests)
 
 
 def test_failing_writes_fire_after_30_seconds(tmp_path: Path) -> None:
@@ -131,6 +135,19 @@ def test_an_outbox_is_behind_if_events_fail_or_are_old(tmp_path: Path) -> None:
         series[f'redbroker_client_outbox_failed_events{{instance="{instance}"}}'] = f"{failed}x9"
         series[f'redbroker_client_outbox_oldest_seconds{{instance="{instance}"}}'] = f"{oldest_s}x9"
     check_firing(tmp_path, series, {10: [], 15: ['OutboxBehind{instance="rejected"}', 'OutboxBehind{instance="slow"}']})
+
+
+def test_an_urgent_alert_is_one_step_late_if_its_group_is_evaluated_first(tmp_path: Path) -> None:
+    """Prometheus evaluates each group on its own. So the first evaluation may lack `redbroker:only_installation`."""
+    series = {
+        'redbroker_client_outbox_up{instance="slow"}': "1x9",
+        'redbroker_client_outbox_oldest_seconds{instance="slow"}': "200x9",
+    }
+    placed = place(series, OTHER_CLUSTER, services=SHOP)
+    test = build_test(placed, {15: [], 20: ['OutboxBehind{instance="slow"}']}, [OTHER_CLUSTER])
+    settings = build_rule_settings(RULES, STEP_S)
+    settings["group_eval_order"] = ["redbroker-urgent", "redbroker"]
+    run_promtool(tmp_path, settings, [test])
 
 
 @pytest.mark.parametrize("has_outage", [True, False])
@@ -361,7 +378,6 @@ def test_redis_silences_only_the_services_of_its_installation(
 def test_a_summary_says_where_it_is_from(
     tmp_path: Path, labels: dict[str, str], external_labels: dict[str, str], origin: str
 ) -> None:
-    need("promtool")
     target = labels | {"job": "redbroker", "instance": "w"}
     selector = ", ".join(f'{name}="{value}"' for name, value in target.items())
     own_labels = {"severity": "critical", "system": "redbroker"}
@@ -375,14 +391,10 @@ def test_a_summary_says_where_it_is_from(
         "input_series": [{"series": f"up{{{selector}}}", "values": "0 0"}],
         "alert_rule_test": [{"alertname": "WorkerDown", "eval_time": "1m", "exp_alerts": [alert]}],
     }
-    file = tmp_path / "test.yml"
-    file.write_text(json.dumps({"rule_files": [str(RULES)], "tests": [test]}))
-    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    run_promtool(tmp_path, build_rule_settings(RULES), [test])
 
 
 def test_a_summary_names_the_namespace_also_if_the_alert_lacks_that_label(tmp_path: Path) -> None:
-    need("promtool")
     labels = {"node": "a", "workers_namespace": "shop", "severity": "critical", "system": "redbroker"}
     summary = "[shop] Redis a does not respond: its partitions cannot be read or written."
     annotations = {"summary": summary, "runbook": "docs/guides/runbooks.md#redisdown"}
@@ -392,10 +404,7 @@ def test_a_summary_names_the_namespace_also_if_the_alert_lacks_that_label(tmp_pa
         "input_series": [{"series": 'redbroker_redis_node_up{node="a", namespace="shop"}', "values": "0 0"}],
         "alert_rule_test": [{"alertname": "RedisDown", "eval_time": "1m", "exp_alerts": [alert]}],
     }
-    file = tmp_path / "test.yml"
-    file.write_text(json.dumps({"rule_files": [str(RULES)], "tests": [test]}))
-    done = subprocess.run(["promtool", "test", "rules", file], capture_output=True, text=True)
-    assert done.returncode == 0, done.stdout + done.stderr
+    run_promtool(tmp_path, build_rule_settings(RULES), [test])
 
 
 @pytest.mark.parametrize("name", ["prometheus.yml", "prometheus-secure.yml"])

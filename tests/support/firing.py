@@ -9,9 +9,24 @@ import tempfile
 from collections.abc import Mapping
 from pathlib import Path
 
+import yaml
+
 from tests.support.tools import need
 
 RULES = Path(__file__).parents[2] / "grafana" / "alerts.yml"
+
+
+def build_rule_settings(rules: Path, step_s: int = 60) -> dict[str, object]:
+    """Return the settings of a test file for promtool, which evaluate the groups in the order of the rules' file.
+
+    By default, promtool takes a random order. An alert could then miss a series that another group records.
+    """
+    groups = yaml.safe_load(rules.read_text())["groups"]
+    return {
+        "rule_files": [str(rules)],
+        "group_eval_order": [group["name"] for group in groups],
+        "evaluation_interval": f"{step_s}s",
+    }
 
 
 def list_firing(scraped_text: str | bytes, after_s: int = 660) -> list[dict[str, str]]:
@@ -42,7 +57,7 @@ def evaluate_rules(rules: Path, series: Mapping[str, str], step_s: int, after_s:
     }
     with tempfile.TemporaryDirectory() as folder:
         path = Path(folder, "test.yml")
-        path.write_text(json.dumps({"rule_files": [str(rules)], "evaluation_interval": f"{step_s}s", "tests": [test]}))
+        path.write_text(json.dumps({**build_rule_settings(rules, step_s), "tests": [test]}))
         result = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True, timeout=120)
     output = result.stdout + result.stderr
     alerts = re.findall(r'\{__name__="ALERTS", (.*?)\} 1E\+00', output)

@@ -16,6 +16,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from grafana.prometheus import ALERTS, Prometheus
+from tests.support.firing import build_rule_settings
 from tests.system.incidents.alertmanager import Notification, parse_duration, running_alertmanager
 from tests.system.incidents.stage import EVALUATION_S, SCRAPE_S
 
@@ -73,9 +74,7 @@ def evaluate_rules(folder: Path, recording: dict[str, Samples], duration_s: int)
         "promql_expr_test": [{"expr": 'ALERTS{alertstate="firing"}', "eval_time": f"{time_s}s"} for time_s in times_s],
     }
     path = folder / "series.yml"
-    path.write_text(
-        json.dumps({"rule_files": [str(ALERTS)], "evaluation_interval": f"{EVALUATION_S}s", "tests": [test]})
-    )
+    path.write_text(json.dumps({**build_rule_settings(ALERTS, EVALUATION_S), "tests": [test]}))
     result = subprocess.run(["promtool", "test", "rules", path], capture_output=True, text=True, timeout=300)
     output = result.stdout + result.stderr
     (folder / "firing.log").write_text(output)
