@@ -1,9 +1,7 @@
 # Each target needs no other setup. It creates the virtual environment .venv, and updates it when pyproject.toml,
-# constraints.txt or the C code changes.
+# uv.lock or the C code changes.
 
-PYTHON ?=
-PY     := .venv/bin/python
-export PYTHON
+PY := .venv/bin/python
 # Each of the many processes that tests start would otherwise compile all modules again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -19,8 +17,8 @@ SAMPLING := $(if $(SAMPLE),--sample $(SAMPLE))
 .PHONY: help
 .PHONY: demo test test-slow check check-types check-rest format docs
 .PHONY: test-long search-faults faults simulate test-random-streams coverage
-.PHONY: test-kafka-clients suites test-sdk-over-kafka test-lowest-versions test-newest-versions test-redis-versions test-earlier-releases test-sdk-install containers
-.PHONY: bench constraints release
+.PHONY: test-kafka-clients suites test-sdk-over-kafka test-next-python test-redis-versions test-last-release test-sdk-install containers
+.PHONY: bench lock release
 .PHONY: site dashboards pictures clean
 
 # Lists the groups, which begin with `##@`, and each target that has a comment with `##`.
@@ -96,34 +94,17 @@ test-sdk-over-kafka: .venv/.compiled ## run the tests of the SDK with kafka://, 
 	@$(PY) -m pytest $(PARALLEL) $(SAMPLING) --through worker $(or $(ARGS),$(CLIENTS) $(APPS))
 	@$(PY) -m pytest $(SAMPLING) --through kafka $(or $(ARGS),$(CLIENTS) tests/app/handlers tests/app/test_app.py tests/app/sending/test_result_buffer.py)
 
-# Together, these tests use every dependency of users.
-LOWEST := $(addprefix tests/, \
-	test_cli.py base/test_logs.py test_metrics.py settings/test_pem.py test_pytest_plugin.py security/test_principals.py \
-	wire/test_compression.py wire/test_records.py broker/http broker/logins/sasl broker/connections/test_tls.py \
-	cli/test_completion.py cli/test_habits.py cli/test_json_records.py cli/test_output.py cli/test_worker.py \
-	client/test_config.py client/test_serializers.py app/hosting/test_metrics.py app/testing/test_app_test.py \
-	features/jobs/rules/test_local_times.py console/test_app.py console/hosting/test_process.py console/hosting/test_proxy.py \
-	engine/redis/test_credentials.py engine/redis/test_embedded.py engine/redis/test_exposure.py \
-	engine/redis/test_storage.py features/tier/test_bucket.py features/mirror/test_mirror.py features/schemas)
-
-test-lowest-versions: .venv/.lowest ## run a part of the tests with the lowest version of each dependency; ARGS=tests: all of them
-	@.venv/lowest/bin/python -m pytest $(PARALLEL_FEW) $(or $(ARGS),$(LOWEST))
-
-SDK := $(addprefix tests/, \
-	app client admin/test_client.py features/jobs features/outbox features/schemas features/streams django_tasks \
-	examples kafka_clients/test_sdk_*.py manual/test_sdk_page.py \
-	base/test_background.py base/test_timeouts.py base/test_python_internals.py test_pytest_plugin.py)
-
-test-newest-versions: .venv/.newest ## run the tests of the SDK with the newest Python and libraries; NEWEST=PATH: if it is not on the PATH
-	@.venv/newest/bin/python -m pytest $(PARALLEL) $(SAMPLING) $(or $(ARGS),$(SDK))
+test-next-python: ## run the quick tests on Python 3.15; needs Rust, for libraries without a wheel
+	@UV_PROJECT_ENVIRONMENT=build/next-python UV_PYTHON=3.15 sh .ci/venv test
+	@build/next-python/bin/python -m pytest $(PARALLEL) $(or $(ARGS),-m "not slow and $(IN_CI)")
 
 test-redis-versions: .venv/.test ## run a short job on the oldest and newest Redis and Valkey, and grow a cluster; needs micromamba
 	@sh .ci/servers
 
-test-earlier-releases: .venv/.test ## run the examples and the manual's code of earlier releases with today's package
+test-last-release: .venv/.test ## run the examples and the manual's code of the last release with today's package
 	@$(PY) -m tests.system.earlier $(ARGS)
 
-test-sdk-install: .venv/.test ## install redbroker-sdk outside the clone, and run a service; NEWEST=PATH: as above
+test-sdk-install: .venv/.test ## install redbroker-sdk outside the clone, and run a service
 	@$(PY) -m tests.system.thin
 
 containers: .venv/.test ## test the image and the compose file in a separate Docker Engine; needs root on Debian
@@ -134,8 +115,8 @@ containers: .venv/.test ## test the image and the compose file in a separate Doc
 bench: .venv/.bench ## run the benchmarks; results are in bench/results
 	@$(PY) -m bench $(ARGS)
 
-constraints: .venv/.demo ## renew constraints.txt, the tested version of each library
-	@sh .ci/constraints
+lock: ## renew uv.lock with the latest release of each library
+	@.ci/uv lock --upgrade
 
 release: .venv/.compiled ## run all that must pass before a release; FOLDER: as for suites; PARTS="sdk-install voters": only these
 	@$(PY) -m tests.runs.release $(PARTS) $(ARGS)
@@ -161,7 +142,7 @@ clean: ## remove the environment and all build results
 	@for half in a-d e-z; do $(PY) -m pytest --collect-only --ignore-glob "tests/[$$half]*" >/dev/null 2>&1 & done; wait
 	@touch $@
 
-# One file per extra, so that `make demo` does not install mypy.
-.venv/.demo .venv/.test .venv/.lowest .venv/.newest .venv/.check .venv/.bench .venv/.docs: .venv/.%: pyproject.toml constraints.txt hatch_build.py $(wildcard redbroker/wire/*.[ch]) .ci/venv
+# One file per dependency group, so that `make demo` does not install mypy.
+.venv/.demo .venv/.test .venv/.check .venv/.bench .venv/.docs: .venv/.%: pyproject.toml uv.lock hatch_build.py $(wildcard redbroker/wire/*.[ch]) .ci/venv
 	@sh .ci/venv $*
 	@touch $@
