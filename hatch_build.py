@@ -6,8 +6,6 @@ installation, the results are in the source tree.
 pip hides the warnings of a build. So a module that fails leaves its reason in `NAME.error`, for `redbroker version`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -6,8 +6,6 @@ is in bench/results. The exit code is 1 if a row of growth is over its limit, if
 `--earlier`, or if a measurement failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

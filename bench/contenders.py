@@ -14,8 +14,6 @@ kafka and dev write files, so they are comparable: dev with an fsync every secon
 valkey, which store records only in memory.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

@@ -4,8 +4,6 @@ As on a network, the delays of bytes that follow each other overlap. It uses `se
 epoll have only whole milliseconds.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -8,8 +8,6 @@
 Each ─ is a proxy, see delay.py. The requests of Apache Kafka to itself, such as markers, are not delayed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import socket

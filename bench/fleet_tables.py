@@ -1,7 +1,5 @@
 """The tables about services in docs/internals/large-clusters.md, from the results of `workloads/fleet.py`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from bench.measures import FLEET, FLEET_COMPARISONS, FLEET_COSTS, FLEET_ROWS, FLEET_SIZES

@@ -3,8 +3,6 @@
 Formats: Kafka protocol guide (ApiVersions v0, Produce v10, Fetch v16) and KIP-98 (record batch v2).
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 import time

@@ -9,8 +9,6 @@ Beside an earlier commit, a row is *slower* if it is more than `SLOWER_FACTOR` t
 that in one round, so its workload gets further rounds until one clears the row, or `SLOWER_ROUNDS` agree.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import statistics

@@ -10,8 +10,6 @@ The options of the JVM are those of `kafka-server-start.sh`, with a heap of 1 GB
 memory. Maven downloads Apache Kafka at the first use.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -5,8 +5,6 @@ They are installed into environments of their own at the first use, because they
 Quix Streams is faster with tansu than with a RedBroker worker.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

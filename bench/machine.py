@@ -1,7 +1,5 @@
 """Describes the machine and the versions, without names of hosts, users or folders."""
 
-from __future__ import annotations
-
 import contextlib
 import mmap
 import os
@@ -147,7 +145,7 @@ def commit() -> str | None:
         short = subprocess.run(["git", "rev-parse", "--short", "HEAD"], capture_output=True, text=True, check=True)
         changes = ["git", "status", "--porcelain", "--untracked-files=no"]
         changed = subprocess.run(changes, capture_output=True, text=True, check=True)
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
     return short.stdout.strip() + ("+" if changed.stdout.strip() else "")
 

@@ -6,8 +6,6 @@ to `baseline` (`ratio_at_least`, `ratio_at_most`), to Apache Kafka, or to the co
 No target is beyond a known floor of the design. docs/internals/benchmarks.md has the measurements of these floors.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from functools import partial
 from operator import ge, le

@@ -1,7 +1,5 @@
 """Writes the newest results into docs/internals/benchmarks.md: beside Apache Kafka, then the SDK and others."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Writes the results: a table on the terminal, and a JSON file."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

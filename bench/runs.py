@@ -1,7 +1,5 @@
 """Runs a load generator in its own process, and returns its results with the CPU time of all processes."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import select

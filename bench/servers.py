@@ -3,8 +3,6 @@
 CPU time and memory are read from /proc, so they need Linux.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

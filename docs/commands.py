@@ -1,7 +1,5 @@
 """Generate the reference of the commands from their help."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Convert docstrings and help texts to Markdown. They have paragraphs, lists, aligned tables and examples."""
 
-from __future__ import annotations
-
 import ast
 import re
 import textwrap

@@ -1,7 +1,5 @@
 """Generate pages of docs/ from the code: `make docs`. tests/test_house.py fails if a page is out of date."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Generate the references of metrics and alerts."""
 
-from __future__ import annotations
-
 import ast
 import importlib
 import inspect

@@ -4,8 +4,6 @@ The pictures show examples/shop.py after a minute, in a console of its own. The 
 examples/services.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

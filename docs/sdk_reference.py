@@ -1,7 +1,5 @@
 """Generate the reference of the SDK from docstrings. It has all that tests/interface promises to keep."""
 
-from __future__ import annotations
-
 import enum
 import functools
 import inspect

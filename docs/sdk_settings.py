@@ -1,7 +1,5 @@
 """Generate the page of the SDK's settings, and their types for editors and type checkers."""
 
-from __future__ import annotations
-
 import re
 import textwrap
 from collections.abc import Iterable, Iterator

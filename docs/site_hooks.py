@@ -1,7 +1,5 @@
 """Hooks of MkDocs (mkdocs.yml): the site has the same pages and links as the repository."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from typing import Any

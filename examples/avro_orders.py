@@ -5,8 +5,6 @@ It needs `pip install ".[schemas]"` in your clone, Redis or Valkey at localhost:
 REDBROKER_SCHEMA_REGISTRY_URL=http://localhost:8081 python -m examples.avro_orders
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from redbroker import Avro, RedBroker

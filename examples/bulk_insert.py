@@ -3,8 +3,6 @@
 python -m examples.bulk_insert            # needs Redis or Valkey at localhost:6379; stop it with Ctrl-C
 """
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Kafka clients for the demo and for tests: confluent-kafka and kcat."""
 
-from __future__ import annotations
-
 import logging
 import subprocess
 import threading

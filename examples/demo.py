@@ -9,8 +9,6 @@ The producers are idempotent, so a batch that was stored just before its worker 
 end, the flights of each aircraft must be exactly those that were sent, in the same order.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import signal

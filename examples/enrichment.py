@@ -3,8 +3,6 @@
 python -m examples.enrichment               # needs Redis or Valkey at localhost:6379; stop it with Ctrl-C
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

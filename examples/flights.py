@@ -4,8 +4,6 @@ The key of a record is the aircraft, so its flights keep their order. The value 
 timestamp is the scheduled hour of departure.
 """
 
-from __future__ import annotations
-
 import csv
 import importlib.util
 import io

@@ -7,7 +7,6 @@ A job is stored here before it is removed there, so you can stop the script and 
 
 # kombu and redis lack annotations.
 # pyright: reportUnknownMemberType=false, reportUnknownArgumentType=false
-from __future__ import annotations
 
 import base64
 import json

@@ -4,8 +4,6 @@ Without a URL, it starts an embedded server. It needs no broker process. Kafka c
 `redbroker worker` with the same storage.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -3,8 +3,6 @@
 python -m examples.job_functions [redis://localhost:6379]
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

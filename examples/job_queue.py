@@ -3,8 +3,6 @@
 python -m examples.job_queue            # start it several times: the processes share the jobs
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from redbroker import Job, RedBroker, Retry, TryAgain

@@ -1,7 +1,5 @@
 """A constant load from real clients: a confluent-kafka producer and a consumer in a group, each in a thread."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

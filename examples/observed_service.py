@@ -5,8 +5,6 @@ echo '{"cents": 500}' | redbroker produce orders
 curl 127.0.0.1:8080/readyz 127.0.0.1:8080/metrics
 """
 
-from __future__ import annotations
-
 import logging
 
 from prometheus_client import Counter

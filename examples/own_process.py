@@ -3,8 +3,6 @@
 python -m examples.own_process [redis://localhost:6379]
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -1,7 +1,5 @@
 """Starts `redbroker` commands as processes, waits for their `ready` line, and stops them."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -3,8 +3,6 @@
 A consumer without `group_id` reads all partitions. It commits no offsets, and does not affect any group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from datetime import datetime

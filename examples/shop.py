@@ -4,8 +4,6 @@ redbroker dev --data-dir ./data                                            # sho
 REDBROKER_STORAGE_URL=embedded:./data python -m examples.shop              # in a second terminal; Ctrl-C stops it
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

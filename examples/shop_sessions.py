@@ -3,8 +3,6 @@
 python -m examples.shop_sessions            # needs Redis or Valkey at localhost:6379; stop it with Ctrl-C
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any

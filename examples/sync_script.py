@@ -4,8 +4,6 @@ Each line of standard input becomes a record. `send_nowait` does not wait, and `
 future returns the partition and offset of its record, or raises a `DeliveryError`.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 uvicorn examples.web_service:web            # needs `pip install fastapi`, and Redis or Valkey at localhost:6379
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from fastapi import FastAPI, Response

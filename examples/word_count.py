@@ -3,8 +3,6 @@
 Without a URL, it starts an embedded server. The counts stay in Redis, so a second run adds to the first.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -3,8 +3,6 @@
 python -m examples.worker_pool            # start it several times: the processes share the partitions
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 

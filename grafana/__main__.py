@@ -1,7 +1,5 @@
 """Generate the dashboards and alert rules: `python -m grafana`. A test fails if one is out of date."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """All alerts, and which of them cause others. `python -m grafana` generates alerts.yml and alertmanager.yml."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from grafana.installations import WORKERS_NAMESPACE

@@ -4,8 +4,6 @@ An installation is the labels `cluster` and `namespace` of its workers. Both may
 namespaces. If their `cluster` has only one installation, they belong to it. Else they count for their own namespace.
 """
 
-from __future__ import annotations
-
 import re
 
 from grafana.queries import JOB

@@ -4,8 +4,6 @@ The JSON states each option on which the meaning of a panel depends. By default,
 the whole time range, in green below 80, and no value in green too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from string import ascii_uppercase
 from typing import Any

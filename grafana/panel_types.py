@@ -3,8 +3,6 @@
 A large number must never look fine while it is not. So it cannot be declared without its `Colours` and its `Source`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

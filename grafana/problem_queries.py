@@ -1,7 +1,5 @@
 """Queries of the list of problems, which the controller exports (redbroker/broker/metrics/problem_series.py)."""
 
-from __future__ import annotations
-
 PRESSING = "critical|warning"
 KNOWN = '(redbroker_problems_age_seconds unless on (instance) redbroker_problem{kind="unknown"})'
 """It has a result while a worker exports the complete list."""

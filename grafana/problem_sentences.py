@@ -3,8 +3,6 @@
 `redbroker_problem` has only the kind, subject and name of a problem, so the query puts the sentences together.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from grafana.problem_queries import KNOWN, by_node

@@ -1,7 +1,5 @@
 """Start a Prometheus server on a free port, with the rules of grafana/alerts.yml."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import socket

@@ -3,8 +3,6 @@
 Queries and summaries are written as JSON, which is valid YAML.
 """
 
-from __future__ import annotations
-
 import json
 import textwrap
 from pathlib import Path

@@ -4,8 +4,6 @@ A dashboard shows one installation at a time, which is a pair of the labels `clu
 absent. Services may run in other namespaces than the workers, so they have a variable of their own.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Sequence

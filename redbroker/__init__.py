@@ -3,8 +3,6 @@
 These names are the SDK. Each one is imported when it is first used, so `import redbroker` is fast.
 """
 
-from __future__ import annotations
-
 import importlib
 from typing import TYPE_CHECKING, Any
 

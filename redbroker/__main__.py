@@ -4,8 +4,6 @@ Ctrl-C while everything is still being imported just ends the process, as it wou
 runs, it handles Ctrl-C itself.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

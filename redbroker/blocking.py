@@ -1,7 +1,5 @@
 """The SDK's clients without async: `from redbroker.blocking import Producer, Consumer, Admin`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Unpack
 

@@ -6,8 +6,6 @@
 Each test has its own key prefix. For tests of handlers, `app.test()` is faster and needs no server.
 """
 
-from __future__ import annotations
-
 import tempfile
 import uuid
 from collections.abc import Iterator

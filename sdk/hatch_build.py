@@ -3,8 +3,6 @@
 It builds from a copy, so that the clone stays as it is. An sdist has this copy in `source`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import runpy
 import shutil

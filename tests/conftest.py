@@ -5,8 +5,6 @@ two replicas, three voters) are healed and flushed.
 A test that wants to break a server starts its own, from tests/support/servers.py.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import random

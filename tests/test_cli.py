@@ -1,7 +1,5 @@
 """What all commands share: exit codes, one sentence on failure, quick help."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Engines open and close, and see the changes of other processes."""
 
-from __future__ import annotations
-
 import base64
 import os
 import re

@@ -1,7 +1,5 @@
 """Rules for the whole repository, so that reviewers need not check them."""
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 import re

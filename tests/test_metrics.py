@@ -1,7 +1,5 @@
 """Metrics of a worker in Prometheus' text format."""
 
-from __future__ import annotations
-
 from prometheus_client.parser import text_string_to_metric_families
 
 from redbroker.metrics import Metrics

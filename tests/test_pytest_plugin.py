@@ -1,7 +1,5 @@
 """The pytest fixtures, used in the test suite of a service."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

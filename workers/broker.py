@@ -1,7 +1,5 @@
 """`python -m workers.broker` starts a worker. Files for the container of earlier versions use it."""
 
-from __future__ import annotations
-
 import sys
 
 from redbroker.cli import main

@@ -5,8 +5,6 @@ If CPU time matters, it also has `cpu_us` (that of the client per record, in mic
 the run, with the warm-up). The CPU time of the servers is divided by `served`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import json

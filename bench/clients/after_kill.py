@@ -4,8 +4,6 @@ A killed member leaves nothing but the metadata "open" in its commits. So that i
 There are several short turns. The first pair is the warm-up, and the result is the median of the others.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import time

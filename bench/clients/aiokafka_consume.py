@@ -1,7 +1,5 @@
 """The same as `sdk_consume.py` with aiokafka. Its limits per fetch are large."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from functools import partial

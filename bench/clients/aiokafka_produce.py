@@ -4,8 +4,6 @@ aiokafka's `send` waits only for space in a batch, like `send_nowait` of the SDK
 Measures records per second, as `sdk_produce.py`.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

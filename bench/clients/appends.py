@@ -3,8 +3,6 @@
 It calls `Log.append` as the broker does. Measures appends per second. Each offset must be returned exactly once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

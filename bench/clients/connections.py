@@ -1,7 +1,5 @@
 """Opens connections one after another, each with an ApiVersions request, and keeps them open."""
 
-from __future__ import annotations
-
 import socket
 import time
 from contextlib import ExitStack

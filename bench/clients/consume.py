@@ -3,8 +3,6 @@
 Measures records per second from the first message to the last, without the time to connect.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

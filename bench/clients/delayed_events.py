@@ -1,7 +1,5 @@
 """Measures how late a handler gets events that were sent with `delay=`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -4,8 +4,6 @@ The producer sends at a constant rate, and writes its time into each record. The
 process. Returns the median after a warm-up.
 """
 
-from __future__ import annotations
-
 import struct
 import threading
 import time

@@ -3,8 +3,6 @@
 Measures the time from sending a batch until a consumer has it. `served` are the records of all consumers together.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor

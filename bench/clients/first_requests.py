@@ -4,8 +4,6 @@ These are OffsetFetch and ListOffsets. A consumer that begins at the end misses 
 The client is aiokafka, because librdkafka's own timers would hide the time of the broker.
 """
 
-from __future__ import annotations
-
 import time
 from statistics import median
 from typing import Any

@@ -3,8 +3,6 @@
 Both handlers do the same for each order, and nothing per call. So batches save only the work of the SDK.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

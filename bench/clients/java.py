@@ -4,8 +4,6 @@ Java's producer is then idempotent, has acks=all, and sends batches of 16 KiB. T
 for the consumer without the time to join its group. The CPU time includes the start of the JVM.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

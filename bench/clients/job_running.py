@@ -3,8 +3,6 @@
 The kinds take turns, so that other work on the machine affects them in the same way. The results are medians.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import statistics

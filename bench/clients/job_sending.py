@@ -4,8 +4,6 @@ There are many short turns, so that other work on the machine affects all in the
 warm-up. The results are medians of the rounds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import statistics

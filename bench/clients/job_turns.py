@@ -4,8 +4,6 @@ There are many short turns, so that other work on the machine affects both in th
 warm-up. The results are medians of the pairs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import statistics

@@ -7,8 +7,6 @@ worker is stopped (SIGSTOP) until all jobs are sent.
 At last, the sender waits for the result of each of `results` jobs, and writes these times into a second file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import signal

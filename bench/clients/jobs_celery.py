@@ -3,8 +3,6 @@
 Jobs are acknowledged after they have run, as with RedBroker, and store a result only if the sender waits for it.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """A worker, and a sender, with RedBroker's job queue. `jobs.py` runs both."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

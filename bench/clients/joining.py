@@ -5,8 +5,6 @@ member joins with the KIP-848 protocol, until the partitions are assigned again.
 setting of the broker, which must be 100 ms. Both are the medians of some tries.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from statistics import median

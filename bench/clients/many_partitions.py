@@ -4,8 +4,6 @@ The results are those of the last step: `create_ms` is the time until all partit
 median of the requests. The other steps are the warm-up.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from itertools import pairwise

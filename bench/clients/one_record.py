@@ -4,8 +4,6 @@ Every request has the same bytes, so the client needs little CPU time. Every err
 per second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from functools import partial

@@ -9,8 +9,6 @@ per second, and 20 in each window of 20 s. One last order per partition, much la
     window    20                                   once per user and window
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The outbox on PostgreSQL with asyncpg, up to a handler in the same process: a backlog, and then single events."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

@@ -1,7 +1,5 @@
 """Measures the time from sending an order to reading its committed result, both with the SDK."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -5,8 +5,6 @@ Measures records per second from the first call to the end of flush, after a war
 offset of the last batch.
 """
 
-from __future__ import annotations
-
 import time
 from itertools import cycle, islice
 from random import Random

@@ -1,7 +1,5 @@
 """The same applications with Quix Streams. It runs in the environment of `bench.libraries`."""
 
-from __future__ import annotations
-
 import json
 import sys
 import tempfile

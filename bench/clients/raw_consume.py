@@ -4,8 +4,6 @@ Each partition has its own connection and thread, with one Fetch request in flig
 without gaps and the log end offsets are checked.
 """
 
-from __future__ import annotations
-
 import socket
 import time
 from concurrent.futures import ThreadPoolExecutor

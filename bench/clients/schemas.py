@@ -1,7 +1,5 @@
 """Measures how many orders an app sends per second, and then handles: as Avro in the topic `avro`, or else as JSON."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Measures records per second with `getmany` and with `async for`, from the first record to the last.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

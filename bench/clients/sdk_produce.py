@@ -4,8 +4,6 @@ Measures records per second from the first call to the end of flush, after a war
 stored.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -3,8 +3,6 @@
 Returns the median after a warm-up.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import Any

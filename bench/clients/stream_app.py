@@ -3,8 +3,6 @@
 It prints the time of each assignment of partitions, on a clock that all processes share.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

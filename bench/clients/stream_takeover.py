@@ -4,8 +4,6 @@ The time begins when the group has assigned the partition to the other process, 
 session timeout. It ends when a consumer has the next result. Every count is checked.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -7,8 +7,6 @@ results: an application with RedBroker reads and writes Redis itself, unless its
 Then `paced` more orders measure the latency.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -1,7 +1,5 @@
 """Fills a topic, makes it tiered, and waits until all its records are only in the bucket."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Fills many topics with orders, and traces one of them."""
 
-from __future__ import annotations
-
 import random
 import time
 from typing import Any

@@ -4,8 +4,6 @@ The records are spread over the partitions. A commit is measured after all recor
 the measurement. With `offsets`, each commit includes sending the offset of a group.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

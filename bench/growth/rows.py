@@ -1,7 +1,5 @@
 """The things that grow, and the operations that are measured with them. An operation leaves their number as it is."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping

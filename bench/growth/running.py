@@ -4,8 +4,6 @@ The stages alternate, and the median of the rounds counts. So neither other prog
 change a factor much. All processes run on one core, because it takes more CPU time to wake a process on another one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

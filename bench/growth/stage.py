@@ -1,7 +1,5 @@
 """A worker and a client on one Valkey: the requests of the client, and the CPU time of all three."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import tempfile

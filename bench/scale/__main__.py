@@ -7,8 +7,6 @@ The commands of the worker are recorded and replayed. Their cost for the masters
 partitions and groups, such as scrapes, vary if it has few.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """A Redis Cluster of real masters, and what the commands of one process cost them."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import math

@@ -3,8 +3,6 @@
 The servers and voters are real. One process asks the voters as often as `--workers` workers do, with their code.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import itertools

@@ -5,8 +5,6 @@ their input. So with `plain 1`, each is a script that sends one job and ends. Th
 whose imports would count as theirs.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable

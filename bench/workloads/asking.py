@@ -1,7 +1,5 @@
 """Requests between two processes, beside FastStream on NATS, and delayed events. `clients/asking` has the programs."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator

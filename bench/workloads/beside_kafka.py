@@ -1,7 +1,5 @@
 """The workloads of Kafka's clients, with Apache Kafka and with `redbroker dev`."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from typing import Any

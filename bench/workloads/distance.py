@@ -1,7 +1,5 @@
 """The workloads with 1 ms between the processes: transactions, handlers, streams and jobs."""
 
-from __future__ import annotations
-
 from bench.contenders import Contender, Running
 from bench.distance import FarKafka, round_trip_s
 from bench.libraries import Quix, application_of

@@ -3,8 +3,6 @@
 Real processes are added step by step, and the cost of one is its share of what the servers then receive more.
 """
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import subprocess

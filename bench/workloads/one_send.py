@@ -1,7 +1,5 @@
 """What a web request or a script pays for one send, beside Celery and Dramatiq. `senders` has the programs."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Jobs beside the other queues on Redis, with and without results. `clients/queues` describes the load."""
 
-from __future__ import annotations
-
 import sys
 
 from bench.contenders import SDK_CONTENDERS, Contender, valkey_over_tcp

@@ -1,7 +1,5 @@
 """The workloads of the SDK through a worker: beside aiokafka with the same broker, and beside itself on Redis."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from bench.contenders import SDK_CONTENDERS, Contender, Running

@@ -1,7 +1,5 @@
 """The workloads of the SDK: records, handlers, jobs and streams. It uses Redis without a worker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from bench.contenders import BASELINE, SDK_CONTENDERS, Contender

@@ -1,7 +1,5 @@
 """The workloads with TLS and logins. Their workers use one Redis server, each with its own key prefix."""
 
-from __future__ import annotations
-
 import contextlib
 import ssl
 import statistics

@@ -1,7 +1,5 @@
 """The service of docs/guides/production.md, with its inbox and outbox. `shop` has the programs."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -1,7 +1,5 @@
 """The workload with tiered storage: a worker, and an S3 server on this machine."""
 
-from __future__ import annotations
-
 import itertools
 from concurrent.futures import ThreadPoolExecutor
 from statistics import median

@@ -1,7 +1,5 @@
 """A typed handler that sends a result, beside FastStream. `clients/typed` has the programs."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The workload that shows what voters cost (docs/guides/quorum.md)."""
 
-from __future__ import annotations
-
 from bench.contenders import Contender
 from bench.runs import Sample, Samples, Sizes, Workload
 from bench.workloads.sdk import direct

@@ -3,8 +3,6 @@
 A test fails if one is out of date.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The dashboard `apps`. Metrics do not name a service, so its groups and queues stand for it."""
 
-from __future__ import annotations
-
 from grafana.panel_types import (
     BAD,
     BAD_IF_ZERO,

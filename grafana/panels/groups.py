@@ -1,7 +1,5 @@
 """The dashboard `groups`. It ranks by time, because a lag in records can be a second or a day."""
 
-from __future__ import annotations
-
 from grafana.panel_types import (
     BAD,
     GOOD,

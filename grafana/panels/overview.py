@@ -1,7 +1,5 @@
 """The dashboard `overview`."""
 
-from __future__ import annotations
-
 from grafana.panel_types import (
     GOOD_IF_ONE,
     NEUTRAL,

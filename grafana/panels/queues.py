@@ -1,7 +1,5 @@
 """The dashboard `queues`."""
 
-from __future__ import annotations
-
 from grafana.panel_types import (
     BAD,
     BAD_IF_ZERO,

@@ -1,7 +1,5 @@
 """The dashboard `redis`."""
 
-from __future__ import annotations
-
 from grafana.panel_types import (
     BAD,
     NEUTRAL,

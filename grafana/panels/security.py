@@ -1,7 +1,5 @@
 """The dashboard `security`."""
 
-from __future__ import annotations
-
 from grafana.panel_types import (
     BAD,
     GOOD,

@@ -1,7 +1,5 @@
 """The queries, sources and panels that several dashboards use."""
 
-from __future__ import annotations
-
 from grafana.panel_types import (
     BAD,
     GOOD,

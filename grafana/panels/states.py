@@ -1,7 +1,5 @@
 """The column that says in a few words what is wrong with each row of a table."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

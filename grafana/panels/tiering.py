@@ -1,7 +1,5 @@
 """The dashboard `tiering`."""
 
-from __future__ import annotations
-
 from grafana.panel_types import (
     NEUTRAL,
     Chart,

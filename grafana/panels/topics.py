@@ -1,7 +1,5 @@
 """The dashboard `topics`."""
 
-from __future__ import annotations
-
 from grafana.panel_types import NEUTRAL, Chart, Column, Dashboard, Events, Link, Number, Ranking, Row
 from grafana.panels.shared import (
     ALL_IN,

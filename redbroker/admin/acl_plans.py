@@ -1,7 +1,5 @@
 """Plans the addition of ACLs. `redbroker acl add` and the console display this plan."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -3,8 +3,6 @@
 A name that ends with `*` is a prefix.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import groupby
 from typing import NamedTuple, TypedDict

@@ -3,8 +3,6 @@
 Only the feature understands a description, and it is not loaded while there is none.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.engine.keys import MetaKeys

@@ -1,7 +1,5 @@
 """Who asks or changes something: a command or an app, a user of the console, or a client of the Kafka port."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -5,8 +5,6 @@ async with Admin("redis://localhost:6379") as admin:
     print(await admin.describe_group("billing"))
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

@@ -3,8 +3,6 @@
 The changes here do not check whether they would damage data: use the functions of topics.py, groups.py and queues.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, Protocol
 

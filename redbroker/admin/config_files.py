@@ -1,7 +1,5 @@
 """Reads broker configs as people write them: with the names of settings, with units, and in files."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

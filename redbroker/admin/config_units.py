@@ -1,7 +1,5 @@
 """Parses the times and sizes with units that flags take: `--per-day 50GB`."""
 
-from __future__ import annotations
-
 from redbroker.base.errors import UsageError
 from redbroker.base.units import SIZE_EXAMPLES, TIME_EXAMPLES, parse_size_bytes, parse_time_ms
 from redbroker.settings.kafka_configs.values import without_units

@@ -4,8 +4,6 @@ The difference of two offsets is too large: transaction markers have offsets, an
 transactions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 "Work" is what a queue, group or stream application, its owner, still has to do in a topic (`reports/work.py`).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple

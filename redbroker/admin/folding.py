@@ -4,8 +4,6 @@ The name alone does not make a retry topic: a group must read the topic whose re
 `uploads.retry-1` stays in every list, and so do the retry topics of a deleted group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Lets a group forget one topic: it loses its offsets there, and in the retry topics of that topic."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.cluster import RefusedError

@@ -3,8 +3,6 @@
 Only the member that has the record can do that. It finds the request when it next reports its waiting keys.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.groups import load_snapshot

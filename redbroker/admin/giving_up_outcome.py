@@ -1,7 +1,5 @@
 """Gives up a waiting record, and waits for the result."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Literal
 

@@ -1,7 +1,5 @@
 """Plans a seek or the deletion of groups. The commands and the console display these plans."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple

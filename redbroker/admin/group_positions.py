@@ -1,7 +1,5 @@
 """Loads and stores the positions of a group (`engine/rules/group_position.py`), over Redis or through the port."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The retry topics of a group: which they are, and which can be deleted with it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """Consumer groups and share groups: their current state, and how to move or delete their offsets."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Asks the members of a group to give up many waiting records, or to try them now, and follows what they do."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

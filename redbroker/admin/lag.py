@@ -1,7 +1,5 @@
 """How far groups are behind, one row per group and topic, the largest lag first."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.groups import build_not_found_error

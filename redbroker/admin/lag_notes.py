@@ -1,7 +1,5 @@
 """Says why a lag, or a part of it, is not due (`engine/groups/due.py`)."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple

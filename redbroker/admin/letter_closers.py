@@ -1,7 +1,5 @@
 """Stores which dead letters or retries were sent on, under a lease: over Redis, or through the Kafka port."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 from uuid import uuid4

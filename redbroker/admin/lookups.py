@@ -1,7 +1,5 @@
 """Finds what a person has named, with a clear error if it does not exist. Every command imports this module."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError, suggest_similar_name

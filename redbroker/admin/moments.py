@@ -1,7 +1,5 @@
 """Times as people and other tools write them."""
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import suppress
@@ -60,5 +58,5 @@ def format_time(time_ms: int) -> str:
     """Format milliseconds since 1970 as `2026-01-31 12:00:00`, in local time."""
     try:
         return datetime.fromtimestamp(time_ms / 1_000).isoformat(" ", "seconds")
-    except (ValueError, OverflowError, OSError):  # after the year 9999, for example because a client sent microseconds
+    except ValueError, OverflowError, OSError:  # after the year 9999, for example because a client sent microseconds
         return f"at timestamp {time_ms}"

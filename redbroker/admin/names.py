@@ -3,8 +3,6 @@
 Messages name the input that is wrong. A `Label` turns its name into that of a flag, or of a field of a form.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A cluster for a process with the password of Redis. Each change is made here, and gets its audit line here."""
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence

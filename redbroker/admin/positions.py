@@ -3,8 +3,6 @@
 `shift` is relative to a current offset, so it has an option of its own.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Mapping

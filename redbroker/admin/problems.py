@@ -1,7 +1,5 @@
 """Dismisses a problem, or shows it again."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.reports import ReportRequest

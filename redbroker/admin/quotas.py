@@ -1,7 +1,5 @@
 """Quotas as people write and read them: `*` for each user without an own one, and amounts such as `10MB/s`."""
 
-from __future__ import annotations
-
 import re
 from decimal import Decimal
 

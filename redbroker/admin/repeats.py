@@ -3,8 +3,6 @@
 The commands and the console ask this first. `resend` and `rerun` themselves send whatever they are given.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

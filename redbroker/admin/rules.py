@@ -3,8 +3,6 @@
 A rule is a setting that the cluster can store as a broker config, so that all processes use the same value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, TypedDict
 

@@ -1,7 +1,5 @@
 """Reads and changes users, ACLs and quotas in Redis. `remote/security.py` does it through the Kafka port."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Sorts the members of groups by their process and their service, as far as they have labels."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 

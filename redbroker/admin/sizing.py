@@ -1,7 +1,5 @@
 """How much memory and storage the records of a topic need, and what that costs. Pure arithmetic."""
 
-from __future__ import annotations
-
 from math import ceil
 from typing import NamedTuple
 

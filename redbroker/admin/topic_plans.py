@@ -1,7 +1,5 @@
 """Plans a trim, a change of configs or the deletion of topics. The commands and the console display these plans."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 

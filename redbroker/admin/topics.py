@@ -1,7 +1,5 @@
 """What operators ask about topics, and their changes. Each change first checks the permission and its guards."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING

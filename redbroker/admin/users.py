@@ -1,7 +1,5 @@
 """The stored fields that change if a user gets a password, or is deleted."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from redbroker.base.errors import UsageError

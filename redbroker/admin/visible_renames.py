@@ -1,7 +1,5 @@
 """The stored renames of groups, as a caller may know them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports import catalog

@@ -3,8 +3,6 @@
 A view that combines all features, such as the memory or a trace, stays in admin, and gets a feature's part from here.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.base.late_module import LateModule, import_now

@@ -1,7 +1,5 @@
 """Numbers, times, sizes, names and errors as people read them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 

@@ -10,8 +10,6 @@ app.run()                                   # until SIGTERM or SIGINT: then fini
 async with app: await orders.send(order)    # or in an event loop that runs already, as app.lifespan does
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable, Collection, Mapping
 from datetime import datetime

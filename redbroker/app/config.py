@@ -3,8 +3,6 @@
 RedBroker("redis://localhost:6379", compression_type="zstd", session_timeout_ms=10_000, key_prefix="shop")
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, ClassVar
 

@@ -1,7 +1,5 @@
 """The attributes that `RedBroker` had in version 0.7.0. Programs can still read them; editors do not suggest them."""
 
-from __future__ import annotations
-
 import warnings
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,7 +1,5 @@
 """Imports the app that a command line names as `MODULE:APP`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from importlib import import_module

@@ -11,8 +11,6 @@ the state of its attempts: see `client/failure_headers.py`.
 With `keep_order`, a failed record gets the same headers, but waits in memory: see `handlers/waiting_keys.py`.
 """
 
-from __future__ import annotations
-
 from dataclasses import KW_ONLY, dataclass, fields
 from typing import TYPE_CHECKING, Literal
 

@@ -4,8 +4,6 @@
 `declarations/features.py` says how these take part in a run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 

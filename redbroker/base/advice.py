@@ -6,8 +6,6 @@
 Each `Advice` is a constant of its module. So a test can list them all, and check that each fix has been followed.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Hashable, Mapping
 from dataclasses import KW_ONLY, dataclass

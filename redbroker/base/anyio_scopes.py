@@ -3,8 +3,6 @@
 Its backend for asyncio is a slow import. A program that has not imported anyio has no cancel scopes.
 """
 
-from __future__ import annotations
-
 import contextlib
 import sys
 

@@ -1,7 +1,5 @@
 """Checks arguments of the SDK where they are written, and not where they are first used."""
 
-from __future__ import annotations
-
 from datetime import UTC, tzinfo
 from numbers import Real
 from typing import Any
@@ -29,5 +27,5 @@ def load_time_zone(tz: str) -> tzinfo:
         return UTC
     try:
         return ZoneInfo(tz)
-    except (ValueError, OSError, KeyError, TypeError):
+    except ValueError, OSError, KeyError, TypeError:
         raise ValueError(f'tz = {tz!r} is not a time zone. Write it as tz="Europe/Berlin".') from None

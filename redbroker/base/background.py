@@ -1,7 +1,5 @@
 """Tasks that run in the background: who keeps them, and how they stop."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import logging

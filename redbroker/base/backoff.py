@@ -1,7 +1,5 @@
 """Retries, and the delays between them."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Inspects the functions of users, however they are wrapped, and also if their annotations cannot be evaluated."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """The command line of a Python process that RedBroker starts, its end, and the delay before its restart."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import time

@@ -1,7 +1,5 @@
 """Finds the name under which a program or a Kafka client appears on the map of services."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

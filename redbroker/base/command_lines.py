@@ -1,7 +1,5 @@
 """Writes the commands that messages propose, so that a user can paste them into a shell."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ Values are compared with `==`, except where it does not compare exactly the data
 private attributes, fields that are not encoded, and times in an hour that occurs twice (daylight saving time).
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import deque
 from collections.abc import Iterator, Mapping

@@ -6,8 +6,6 @@ A number is in milliseconds if the name of the argument ends with `_ms`, and oth
     [30000, 5400000, 120000, 250]
 """
 
-from __future__ import annotations
-
 import functools
 import math
 from datetime import datetime, timedelta

@@ -1,7 +1,5 @@
 """Names of earlier versions. They work for ever; help and guides show only the present ones."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 SETTINGS: Mapping[str, str] = {"offset_metadata_bytes_max": "offset_metadata_characters_max"}

@@ -1,7 +1,5 @@
 """Lets programs import modules by their paths in earlier releases. If you move a released module, add it to `MOVED`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, MutableSequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Removes a password from the error message of a server, so that the rest can be shown."""
 
-from __future__ import annotations
-
 import re
 
 PIECE_LENGTH = 4

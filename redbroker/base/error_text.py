@@ -1,7 +1,5 @@
 """Exceptions as text: short enough for a log line and for a record header."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

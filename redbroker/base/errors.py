@@ -6,8 +6,6 @@ raises the exception. An error of a whole request is raised. An error of one par
 The codes are those of the Kafka protocol guide, section "Error Codes" (4.x).
 """
 
-from __future__ import annotations
-
 import enum
 import re
 import sys

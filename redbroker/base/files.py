@@ -1,7 +1,5 @@
 """Notices changed files, so that new certificates and passwords are used without a restart."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 
@@ -25,6 +23,6 @@ def _read_version(file: Path | None) -> tuple[int, int, int] | None:
         return None
     try:
         stat = file.stat()
-    except (OSError, ValueError):  # ValueError: its name has a NUL
+    except OSError, ValueError:  # ValueError: its name has a NUL
         return None
     return stat.st_mtime_ns, stat.st_size, stat.st_ino

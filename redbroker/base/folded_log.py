@@ -1,7 +1,5 @@
 """Logs a repeated event once per interval, so that clients cannot fill the log."""
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Hashable

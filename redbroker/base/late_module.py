@@ -1,7 +1,5 @@
 """A module that is imported at its first use."""
 
-from __future__ import annotations
-
 import contextlib
 import logging  # noqa: F401 - see the end of this file
 import os

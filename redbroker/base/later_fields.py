@@ -19,8 +19,6 @@ The rules for everyone who adds a field:
   topic would seem to be deleted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Set
 from typing import Any
 

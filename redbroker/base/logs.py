@@ -3,8 +3,6 @@
 Only `configure_logging` imports structlog, because most commands do not log.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

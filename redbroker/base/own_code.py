@@ -3,8 +3,6 @@
 All that is installed counts as a library, except for the packages whose functions an app calls.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -9,8 +9,6 @@ it, because the caches of the processor are cold.
 `repeat` is not for work whose error must end its runner, command or process, such as the renewal of a job's lock.
 """
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

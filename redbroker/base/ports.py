@@ -1,7 +1,5 @@
 """Opens the ports that RedBroker listens on."""
 
-from __future__ import annotations
-
 import errno
 import logging
 import socket

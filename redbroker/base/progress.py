@@ -3,8 +3,6 @@
 The rule knows no causes. So it also finds a request that hangs, and a task that has died without an error.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 from typing import Literal, NamedTuple, get_args

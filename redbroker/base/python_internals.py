@@ -3,8 +3,6 @@
 No other module uses one. tests/base/test_python_internals.py fails if a version of Python changes them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import atexit
 import inspect

@@ -7,8 +7,6 @@ Its name does not begin with `redbroker-`. So each version keeps it in retries a
 record itself.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from hashlib import blake2b
 from typing import Protocol

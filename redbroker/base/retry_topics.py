@@ -3,8 +3,6 @@
 The stem of such a name is the part before `.retry-N`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from collections.abc import Collection, Container, Iterable

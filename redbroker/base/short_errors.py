@@ -1,7 +1,5 @@
 """Lets a program end with the message of an error instead of its traceback, which would show only RedBroker's code."""
 
-from __future__ import annotations
-
 import sys
 from types import TracebackType
 

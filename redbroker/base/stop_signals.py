@@ -5,8 +5,6 @@ parent. Therefore this module uses `signal.signal`, and a child gets the handler
 during the fork: the child would otherwise lose one that arrives before it has its handlers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

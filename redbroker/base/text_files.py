@@ -1,7 +1,5 @@
 """Reads text files as editors save them."""
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import re

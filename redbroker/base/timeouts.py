@@ -4,8 +4,6 @@ Before, `asyncio.timeout` raised CancelledError instead of TimeoutError in a tas
 last commit of a consumer could fail. Debian 12 has Python 3.11.2.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -5,8 +5,6 @@ until Python's collector runs, which counts objects and not bytes. So an excepti
 with the same lines, but with empty frames. The real frames are not touched: a log record that has them keeps them.
 """
 
-from __future__ import annotations
-
 import functools
 import traceback
 from collections.abc import Iterator, Sequence

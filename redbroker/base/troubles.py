@@ -8,8 +8,6 @@ Both calls only log and change memory. The next report of the process takes the 
 `engine/reports/service_reporter.py` and `admin/reports/problems/troubles.py`.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Hashable

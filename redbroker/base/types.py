@@ -1,7 +1,5 @@
 """Types and functions that all layers use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 

@@ -1,7 +1,5 @@
 """Times and sizes as people write them: `7d`, `1.5 hours`, `1h30m`, `512MiB`, `10 GB`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

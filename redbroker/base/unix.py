@@ -1,7 +1,5 @@
 """What needs Unix asks here, and refuses with the same sentence on Windows."""
 
-from __future__ import annotations
-
 import os
 
 IS_UNIX = hasattr(os, "fork")

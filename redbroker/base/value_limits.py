@@ -1,7 +1,5 @@
 """Limits what one key or value may cost when it is decoded. An item of one byte can need 200 in memory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -21,8 +21,6 @@ addresses together.
 The newest lines are also stored in Redis, for the console (engine/audit/stored_audit.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import enum
 import logging
@@ -268,7 +266,7 @@ def parse_note(note: bytes) -> Line:
     try:
         noted_details = orjson.loads(encoded_details)
         details = {str(name): str(value) for name, value in noted_details.items() if name not in WORKER_FIELDS}
-    except (ValueError, AttributeError, RecursionError):
+    except ValueError, AttributeError, RecursionError:
         details = {"change": "unreadable", "note": note.decode(errors="replace")}
     time_ms = _parse_time_ms(noted_time.decode(errors="replace"))
     return Line(time_ms, repeats=1, fields={"event": Event.CHANGED, **truncate_values(details)})

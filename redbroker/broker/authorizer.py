@@ -3,8 +3,6 @@
 Each API declares the permissions that it needs. `RequestContext.allows` is the only caller of the authorizer.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING
 

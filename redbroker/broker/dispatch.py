@@ -7,8 +7,6 @@ This module does not know sockets. `connection.py` is responsible for order, con
     any other exception                                   the same with UNKNOWN_SERVER_ERROR, and log the traceback
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from time import perf_counter

@@ -1,7 +1,5 @@
 """How much memory this process may use."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,7 +18,7 @@ def read_memory_limit() -> int:
     for file in CGROUP_FILES:
         try:
             limits.append(int(Path(file).read_text()))
-        except (OSError, ValueError):  # ValueError: "max"
+        except OSError, ValueError:  # ValueError: "max"
             continue
     return min(limits)
 

@@ -3,8 +3,6 @@
 Such a client only sees that its connection is closed, so the worker's log must say who it is and what to change.
 """
 
-from __future__ import annotations
-
 from redbroker.broker.api import Api
 from redbroker.broker.session import CloseConnection
 from redbroker.wire.frame import Buffer, read_request_header

@@ -13,8 +13,6 @@ With several workers, each uses a part of a quota (`redbroker.security.quota_rat
 a background task exchanges the demands.
 """
 
-from __future__ import annotations
-
 import heapq
 import logging
 import math

@@ -4,8 +4,6 @@ Handlers reach storage only through `ctx.engine`. They keep no state of their ow
 is in Redis. The exceptions are `fetch_sessions` and `share_sessions`, which clients create again if they are lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Mapping

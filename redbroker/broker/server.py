@@ -10,8 +10,6 @@ Draining only saves clients a pause, and repeated requests. If Redis is unreacha
 clients receive retriable errors.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

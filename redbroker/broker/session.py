@@ -1,7 +1,5 @@
 """The session of a client, which permissions and quotas refer to, and the exception that ends its connection."""
 
-from __future__ import annotations
-
 from redbroker.security.addresses import identify_machine, normalize_address
 
 ANONYMOUS = "User:ANONYMOUS"

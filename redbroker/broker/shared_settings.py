@@ -3,8 +3,6 @@
 Each worker stores hashes of them in Redis, and `redbroker doctor` compares these.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

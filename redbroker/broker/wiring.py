@@ -1,7 +1,5 @@
 """The only file through which the Kafka port reaches features. Each module is imported at its first use."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.base.late_module import LateModule

@@ -5,8 +5,6 @@ other than 0. Commands that delete something take `--dry-run` and `--yes`. A com
 `redbroker dev` connects to it. With `--bootstrap-server`, the commands of teams use the Kafka port instead of Redis.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

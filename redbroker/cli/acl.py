@@ -4,8 +4,6 @@ A name that ends with `*` is a prefix: `orders` is one topic, `team.*` are all t
 are all topics.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import TYPE_CHECKING, Annotated
 

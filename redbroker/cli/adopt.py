@@ -1,7 +1,5 @@
 """`redbroker cluster adopt`: a running system passes to voters, without a stop."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

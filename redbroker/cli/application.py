@@ -1,7 +1,5 @@
 """The typer application: all commands and their options. A call imports only the module of its own command."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import Annotated, Any
 

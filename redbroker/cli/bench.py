@@ -3,8 +3,6 @@
 `make bench` measures the Kafka port with real clients.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from typing import TYPE_CHECKING, Annotated, TypedDict

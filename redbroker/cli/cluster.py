@@ -4,8 +4,6 @@
 (config.py) works with every storage.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -1,7 +1,5 @@
 """How `redbroker cluster` shows a cluster: for people, and as JSON."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any

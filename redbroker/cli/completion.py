@@ -4,8 +4,6 @@ Any client may choose the name of a group, and a shell evaluates what it complet
 not offered. Completion never starts an embedded storage, asks for a password, or prints an error.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Awaitable, Callable, Iterable

@@ -3,8 +3,6 @@
 `redbroker config` shows only those that are set, or those of a group. Neither needs a worker.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from dataclasses import replace

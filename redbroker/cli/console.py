@@ -1,7 +1,5 @@
 """`redbroker console`: web pages for topics, messages, groups and dead letters, without a worker."""
 
-from __future__ import annotations
-
 import errno
 import socket
 from typing import Annotated

@@ -1,7 +1,5 @@
 """`redbroker consume`: prints records. It joins no group and commits no offsets."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sys

@@ -4,8 +4,6 @@ It copies stored batches: records keep their partition, order, key, headers, tim
 0, so committed offsets of the old topic are not valid for the new one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Reads the rows of a CSV file, as spreadsheets save it and as people type it."""
 
-from __future__ import annotations
-
 import csv
 import re
 import sys

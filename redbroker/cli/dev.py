@@ -4,8 +4,6 @@ With `--copies 3`, it is a whole cluster: three servers, and voters that select 
 watch how the others continue.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

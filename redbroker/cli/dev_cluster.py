@@ -1,7 +1,5 @@
 """`redbroker dev --copies 3`: three servers, and voters that select the master, beside the worker."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from typing import TYPE_CHECKING

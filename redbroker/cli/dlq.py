@@ -1,7 +1,5 @@
 """`redbroker dlq`: shows the records that an app's handlers could not process, and sends them to their topics again."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections import Counter

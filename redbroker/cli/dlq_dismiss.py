@@ -1,7 +1,5 @@
 """`redbroker dlq dismiss`: marks dead letters that will not be repaired, so that they no longer count."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

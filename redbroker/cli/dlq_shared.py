@@ -1,7 +1,5 @@
 """What the commands for dead letters share: their arguments, and the connection that changes dead letters."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager

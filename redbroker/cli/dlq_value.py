@@ -1,7 +1,5 @@
 """The options `--value` and `--unchecked`, with which a dead letter is sent with a corrected value."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import nullcontext
 from pathlib import Path

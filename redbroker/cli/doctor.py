@@ -1,7 +1,5 @@
 """`redbroker doctor`: checks whether this storage can lose records, and what needs a person now."""
 
-from __future__ import annotations
-
 import enum
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The option `--fold` of lists that have retry topics."""
 
-from __future__ import annotations
-
 import sys
 from typing import Annotated
 

@@ -1,7 +1,5 @@
 """Does the work of `redbroker group give-up`: asks, gives up a waiting record, and waits for the result."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.giving_up import OUTAGE_WARNING, plan_give_up

@@ -4,8 +4,6 @@ Python's `re` may need centuries for an expression such as `(a+)+$`. RE2 does no
 `\\w`, `\\b` and `$`, and has no `(?!…)`. `re` handles signals, so a timer can interrupt it.
 """
 
-from __future__ import annotations
-
 import re
 import signal
 from typing import TYPE_CHECKING

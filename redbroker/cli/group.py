@@ -1,7 +1,5 @@
 """`redbroker group`: shows consumer groups, changes their committed offsets, and deletes them. It needs no worker."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any

@@ -1,7 +1,5 @@
 """The steps of `redbroker group rename`: the preview, the question, and the change."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The view of `redbroker group describe`: a group as text, and the live view of `--watch`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """What people type who know Kafka's tools and kcat, or paste from documents, and what to type here."""
 
-from __future__ import annotations
-
 import re
 import sys
 from itertools import pairwise

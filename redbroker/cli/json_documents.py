@@ -1,7 +1,5 @@
 """Finds the objects in lines of JSON: one per line, pretty-printed over several lines, or in an array."""
 
-from __future__ import annotations
-
 import codecs
 
 from redbroker.cli.json_records import split_array

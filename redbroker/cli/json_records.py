@@ -1,7 +1,5 @@
 """Reads a record from a line of JSON: of `redbroker consume --format json`, and of other tools that export records."""
 
-from __future__ import annotations
-
 import json
 from base64 import b64decode
 from collections.abc import Iterable

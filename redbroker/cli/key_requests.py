@@ -1,7 +1,5 @@
 """Does the work of `group try-now`, and of `group give-up` for many records: asks, requests, and prints the result."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

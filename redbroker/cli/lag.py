@@ -7,8 +7,6 @@ part of the lag waits for the group now, and why the rest does not. `done` count
 has finished while an earlier one waits.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Sequence

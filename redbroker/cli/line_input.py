@@ -1,7 +1,5 @@
 """Reads lines from a file, a pipe or a terminal, as editors and other programs write them."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import stat

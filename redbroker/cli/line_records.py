@@ -1,7 +1,5 @@
 """Converts lines of text or JSON to records."""
 
-from __future__ import annotations
-
 import codecs
 import re
 import sys

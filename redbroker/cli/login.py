@@ -1,7 +1,5 @@
 """The options before a command, `redbroker --bootstrap-server HOST:PORT --user NAME …`, and the password."""
 
-from __future__ import annotations
-
 import functools
 import signal
 from collections.abc import Mapping
@@ -77,7 +75,7 @@ def _read_once(file: Path | None, user: str | None) -> str:
     except OSError:
         fix = "add --password-file FILE before the command"
         raise UsageError(f"there is no terminal to ask for the password; fix: {fix}") from None
-    except (EOFError, UnicodeDecodeError):
+    except EOFError, UnicodeDecodeError:
         raise UsageError("the login needs a password, in UTF-8") from None
     finally:
         signal.signal(signal.SIGINT, previous_handler)

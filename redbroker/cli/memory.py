@@ -1,7 +1,5 @@
 """`redbroker memory`: shows what fills the memory of Redis. `admin/reports/memory.py` describes the JSON form."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports import catalog

@@ -1,7 +1,5 @@
 """`redbroker mirror`: copies topics from Kafka with their offsets, until all clients have moved."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Output of commands: tables for people, JSON for scripts, a progress bar for long work."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The list of problems as `redbroker doctor` and `redbroker services` print it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

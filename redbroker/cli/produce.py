@@ -4,8 +4,6 @@ It sends each chunk of input at once: `tail -f app.log | redbroker produce logs`
 large batches. A topic is created only for records that it will accept.
 """
 
-from __future__ import annotations
-
 import asyncio
 import codecs
 import re
@@ -157,7 +155,7 @@ def _find_encoding(name: str) -> str:
     """Return Python's name for a text encoding. Raises `UsageError` if it has none."""
     try:
         "".encode(name)  # `lookup` alone also accepts codecs such as base64
-    except (LookupError, UnicodeError):
+    except LookupError, UnicodeError:
         raise UsageError(f"--encoding takes a name such as windows-1252 or shift-jis, not {name}") from None
     return codecs.lookup(name).name
 
@@ -326,7 +324,7 @@ def is_stored(delivery: Any) -> bool:
     """Return True if the producer knows that a record is stored."""
     try:
         delivery.result()
-    except (KafkaError, asyncio.InvalidStateError):
+    except KafkaError, asyncio.InvalidStateError:
         return False
     return True
 

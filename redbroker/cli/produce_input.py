@@ -1,7 +1,5 @@
 """The inputs of `redbroker produce`: lines, which are sent as they arrive, and CSV, which is first read to its end."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import stat

@@ -1,7 +1,5 @@
 """`redbroker queue`: shows and operates job queues."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`redbroker queue empty` and `redbroker queue delete`."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

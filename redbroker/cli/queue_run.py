@@ -1,7 +1,5 @@
 """Does the work of `redbroker queue run`: for the jobs that are named, or for those that wait for a retry."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`redbroker quota`: limits how much the clients of the Kafka port may use. It needs no worker."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Annotated, Any

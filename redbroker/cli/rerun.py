@@ -1,7 +1,5 @@
 """Does the work of `redbroker group rerun`: asks, and sends one record to one group again."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.dead_letters.reruns import INBOX_NOTE, Rerun, plan_rerun, rerun

@@ -1,7 +1,5 @@
 """Does the work of `redbroker group resend-skipped`: asks, sends the events, and says what the group did with them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from dataclasses import asdict

@@ -1,7 +1,5 @@
 """Reads the settings of a command, and runs its coroutine."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import re

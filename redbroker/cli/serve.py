@@ -1,7 +1,5 @@
 """Runs a worker: open the engine and the Kafka port, print `ready`, serve until a signal, drain."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno
@@ -224,7 +222,7 @@ def _measure_process_age_ms() -> float:
         started_ticks = int(fields_after_name.split()[19])  # `starttime` in proc(5)
         started_s = started_ticks / os.sysconf("SC_CLK_TCK")
         return (time.clock_gettime(time.CLOCK_BOOTTIME) - started_s) * 1_000
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return (time.monotonic() - IMPORTED_S) * 1_000
 
 

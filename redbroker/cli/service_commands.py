@@ -1,7 +1,5 @@
 """Describes the commands of `redbroker.app.commands` to typer: for help, completion and the reference."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 from inspect import Parameter, Signature

@@ -3,8 +3,6 @@
 The JSON form is the `ServiceMap` of `redbroker/admin/reports/service_rows.py`.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Annotated
 

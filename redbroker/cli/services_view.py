@@ -1,7 +1,5 @@
 """The map of services as text, and as a Mermaid diagram."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 Every start imports this module, so it imports neither the engine nor rich.
 """
 
-from __future__ import annotations
-
 import enum
 import json
 import re

@@ -1,7 +1,5 @@
 """`redbroker size`: calculates how much memory and storage a topic needs, and what that costs. It needs no storage."""
 
-from __future__ import annotations
-
 from math import floor
 from typing import TYPE_CHECKING, Annotated, NamedTuple
 

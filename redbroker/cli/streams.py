@@ -1,7 +1,5 @@
 """`redbroker streams`: shows stream applications, and deletes their state. It needs no worker."""
 
-from __future__ import annotations
-
 import sys
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any

@@ -3,8 +3,6 @@
 docs/internals/streams.md defines the words.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.cli.services_view import quote_for_mermaid

@@ -1,7 +1,5 @@
 """The view of `redbroker streams describe`: a snapshot of a stream application, as text or JSON."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, TypedDict
 

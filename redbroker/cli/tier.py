@@ -1,7 +1,5 @@
 """`redbroker tier`: the bucket with the older records of tiered topics."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Annotated
 
 import typer

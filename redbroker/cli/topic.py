@@ -1,7 +1,5 @@
 """`redbroker topic`: creates, shows, changes and deletes topics. It needs no worker."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -1,7 +1,5 @@
 """`redbroker trace`: shows the records and jobs of a key from all topics, and what became of each of them."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, Annotated
 

@@ -1,7 +1,5 @@
 """The output of `redbroker trace`: lines for people, and a document for scripts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any
 

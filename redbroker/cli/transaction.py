@@ -1,7 +1,5 @@
 """`redbroker transaction`: shows transactions, and aborts one that holds up consumers. It needs no worker."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import TYPE_CHECKING, Annotated

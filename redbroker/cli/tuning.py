@@ -6,8 +6,6 @@
   If it keeps them, consuming 1 KiB records takes 27 % less CPU. `frame_bytes_in_flight_max` still bounds the memory.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 

@@ -3,8 +3,6 @@
 A password is never an argument, because other users of the machine can read the arguments of every process.
 """
 
-from __future__ import annotations
-
 import enum
 import sys
 from pathlib import Path

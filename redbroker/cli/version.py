@@ -1,7 +1,5 @@
 """`redbroker version`: the installed versions."""
 
-from __future__ import annotations
-
 from redbroker.cli.shared import Format, FormatOption
 
 

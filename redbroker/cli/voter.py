@@ -1,7 +1,5 @@
 """`redbroker voter`: one of the three or five processes that decide which copy of the data is the master."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`redbroker worker`: one broker worker. All workers of a cluster use the same storage."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import typer

@@ -3,8 +3,6 @@
 Each worker has its own advertised address, because clients must reach exactly the worker that leads a partition.
 """
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import replace
 from typing import TYPE_CHECKING

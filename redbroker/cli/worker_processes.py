@@ -14,8 +14,6 @@ waits until all workers are ready, and from then on restarts a worker whatever h
 port. They share the backoff before a restart (`redbroker/base/children.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging
@@ -88,7 +86,7 @@ class Worker:
         assert self.pipe is not None
         try:
             message = self.pipe.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return False
         if isinstance(message, str):
             self.failure = message

@@ -13,8 +13,6 @@ Clients that are still open when the interpreter exits are closed then. In that 
 returned do not count as processed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import threading

@@ -1,7 +1,5 @@
 """What all blocking clients share: calls in one event loop thread, and their end at a fork or at the exit."""
 
-from __future__ import annotations
-
 import atexit
 import contextlib
 import functools

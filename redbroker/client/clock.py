@@ -1,7 +1,5 @@
 """The clock of the SDK's clients: the system's, or in tests one that moves only when the test advances it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

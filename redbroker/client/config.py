@@ -5,8 +5,6 @@ the storage (`key_prefix`, `storage_timeout_ms`, …) are passed on to `redbroke
 name raises an error that suggests the closest known one.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection, Mapping
 from functools import lru_cache

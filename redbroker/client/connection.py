@@ -8,8 +8,6 @@
 Constructors do no I/O: clients connect in `async with`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

@@ -1,7 +1,5 @@
 """Errors of the SDK's clients. Most of them carry the record."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

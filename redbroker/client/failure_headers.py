@@ -14,8 +14,6 @@
 `app/retries.py` says when a record is retried.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Sequence
 from typing import NamedTuple

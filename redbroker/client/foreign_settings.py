@@ -3,8 +3,6 @@
 Settings that only have another name here are in the `kafka_names` of `ProducerConfig` and `ConsumerConfig`.
 """
 
-from __future__ import annotations
-
 SECURITY = (
     "with kafka://, set kafka_username, kafka_password_file, kafka_mechanism and kafka_tls_ca_file. For Redis, put user"
     " and password into the URL, and use rediss:// with storage_tls_ca_file for TLS"

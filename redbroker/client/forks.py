@@ -4,8 +4,6 @@ The first use matters to web servers. uWSGI forks its workers without Python, wh
 Gunicorn's workers let gevent replace Python's locks when the service is loaded, so it needs new ones.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

@@ -4,8 +4,6 @@
 Here, the caller waits for one lock, and is woken once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """The thread that runs the event loop of all blocking clients, and the calls that other threads make into it."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import sys

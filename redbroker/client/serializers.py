@@ -7,8 +7,6 @@ None stays None: in a compacted topic it deletes a key. Decoders raise ValueErro
 these into a DeserializationError with topic, partition and offset.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from typing import Any, get_args, get_origin

@@ -8,8 +8,6 @@ that version 1.45 of its semantic conventions has renamed are set under both nam
 module does nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import importlib

@@ -1,7 +1,5 @@
 """Types that the SDK's clients share: records, headers, committed offsets."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 

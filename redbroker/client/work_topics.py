@@ -1,7 +1,5 @@
 """The configs and sizes of topics for retries, dead letters and other work. Apps and repairs create such topics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 

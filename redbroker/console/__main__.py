@@ -9,8 +9,6 @@ The process must never harm the worker:
 - If one page keeps it busy for too long, it writes a traceback to the log and ends. The next user starts it again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import faulthandler

@@ -7,8 +7,6 @@ Users, ACLs and quotas decide about the Kafka port. So only a user who could cha
 Others have a `managing_refusal`, whatever their permissions are.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from hmac import compare_digest
 from typing import TYPE_CHECKING, NoReturn

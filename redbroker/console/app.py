@@ -1,7 +1,5 @@
 """The web application of the console: routes, errors, and the headers of all responses."""
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ They take seconds if a server hangs, so pages hardly wait for them. A result bel
 saw when the checks began. So a page never shows findings from before a fault, or from before its repair.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Colours JSON for a page. It only wraps tokens in elements, so the text stays as it is, with all its digits."""
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from itertools import islice

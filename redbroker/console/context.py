@@ -1,7 +1,5 @@
 """What all pages of the console use."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

@@ -10,8 +10,6 @@ machine can reach. So each site that the user opens could try these:
   browser has them for another name. Therefore, a user with a login may use any name.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from starlette.requests import Request

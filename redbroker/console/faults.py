@@ -1,7 +1,5 @@
 """How errors look: a sentence, and an HTTP status."""
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode, KafkaError
 
 STATUS_BY_ERROR_CODE = {

@@ -1,7 +1,5 @@
 """The files in static/. Browsers keep them until they change, because a page names them with their version."""
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 from typing import TYPE_CHECKING

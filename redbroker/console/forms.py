@@ -1,7 +1,5 @@
 """Reads the forms that browsers send."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 from urllib.parse import parse_qsl
 

@@ -5,8 +5,6 @@
 ●─╯  paid
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 

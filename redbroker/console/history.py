@@ -8,8 +8,6 @@ Redis stores only the current state, so the console samples it while it runs:
 A sample that Redis did not answer is a gap. Larger clusters are sampled less often.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Lists that their URL filters, sorts and divides into pages: `?q=PART_OF_A_NAME&sort=-lag&page=2`."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Reports how much each page has loaded, for the quota of its user. See redbroker/broker/http/console_quota.py."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.broker.http.console_quota import LOADED_BYTES_HEADER, PAGE_BYTES_HEADER

@@ -1,7 +1,5 @@
 """The cluster for pages that find out what they can offer to a user."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.over_redis import OverRedis

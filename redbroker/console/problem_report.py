@@ -3,8 +3,6 @@
 Pages have no rules of their own about what is wrong: see redbroker/admin/reports/problems.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Mapping, Sequence

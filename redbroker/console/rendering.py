@@ -1,7 +1,5 @@
 """Renders templates. All values are escaped, so that a topic, key or value cannot add HTML to a page."""
 
-from __future__ import annotations
-
 import re
 import time
 from pathlib import Path
@@ -54,7 +52,7 @@ def format_time(time_ms: int | None) -> str:
         seconds, milliseconds = divmod(time_ms, 1000)
         date_and_time = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime(seconds))
         return f"{date_and_time}.{milliseconds:03}"
-    except (OverflowError, ValueError):  # a client may have stored any number
+    except OverflowError, ValueError:  # a client may have stored any number
         return str(time_ms)
 
 

@@ -9,8 +9,6 @@ The more topics there are, the less the map shows of each:
 Rates and states never change the boxes, the arrows or their order, so the picture stays as it is when they change.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence

@@ -3,8 +3,6 @@
 With many tasks or windows that takes seconds. So pages hardly wait, and a result is kept much longer than it took.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """What each page of a topic begins with: its size, rate, retention and groups. It is from the newest sample."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

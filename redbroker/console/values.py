@@ -4,8 +4,6 @@ Nothing is changed that a person may look for. JSON keeps its digits, its order 
 changes. Characters that are invisible, or that change the direction of the text, appear as `\\u202e`.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from functools import cached_property

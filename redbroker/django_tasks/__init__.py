@@ -5,8 +5,6 @@ TASKS = {"default": {"BACKEND": "redbroker.django_tasks.Backend"}}
 redbroker run redbroker.django_tasks:default    # the app of each backend has its alias as its name
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.django_tasks.backend import Backend

@@ -4,8 +4,6 @@ Each task is a function of all queues of the backend. A job only chooses among t
 no name in it is imported.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import socket

@@ -1,7 +1,5 @@
 """The modules of Django's tasks: `django.tasks`, or its backport `django_tasks` if the project uses that."""
 
-from __future__ import annotations
-
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any

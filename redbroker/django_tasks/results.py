@@ -5,8 +5,6 @@ the progress   the times, the process and the exception of the last attempt
 the result     the return value, as the string that `json.dumps` makes of it
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import replace

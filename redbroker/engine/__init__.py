@@ -29,8 +29,6 @@ Each folder imports only those below it:
     wiring.py          imports the features jobs, tier and quorum, each when it is first needed
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence

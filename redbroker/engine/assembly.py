@@ -1,7 +1,5 @@
 """Checks the servers, and starts an engine: on Redis, or in memory for tests."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import logging

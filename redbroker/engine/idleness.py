@@ -6,8 +6,6 @@ Each poll asks `is_idle`, and each write begins with `wake`. A write needs to kn
 free memory. Topics stay up to date in an idle process, because a send chooses its partition before it can wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

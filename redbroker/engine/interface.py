@@ -3,8 +3,6 @@
 The parts of `Engine` with the same names describe each call.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 from redbroker.base.errors import ErrorCode, KafkaError

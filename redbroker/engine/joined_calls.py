@@ -7,8 +7,6 @@ Only join scripts that can run twice, and that do not read INFO. A call is sent 
 storage directly in the same iteration, so await it before you send one that depends on it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Sequence
 from functools import partial

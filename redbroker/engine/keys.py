@@ -221,8 +221,6 @@ key of a partition. This is why `state` is called `group` for such names. The sa
 topic `x`. tests/engine/test_keys.py checks it. Earlier versions used `state` for all groups; load_group.lua renames it.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from itertools import count
 

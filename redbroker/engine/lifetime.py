@@ -1,7 +1,5 @@
 """What must end when an engine closes: its background tasks and its connections."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """Counts the bytes of records and jobs that a request loads from Redis. Its response can be much smaller."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

@@ -15,8 +15,6 @@ The variables of libraries stay at the top. A moved function sees the variables 
 not hide a name that it uses. tests/engine/test_lua_linker.py checks that for all scripts.
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass, field
 from functools import cache

@@ -1,7 +1,5 @@
 """What the consumers of a process read, so that it appends the delayed events there (roles/moving.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterable, Iterator

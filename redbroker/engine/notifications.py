@@ -25,8 +25,6 @@ caller then reads again and, until its own deadline, waits again.
 (`memory/storage.py`) needs no subscription.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterator, Mapping

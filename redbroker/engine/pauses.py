@@ -4,8 +4,6 @@ Meanwhile this process sends no heartbeats, and those of clients wait in the soc
 log lines name the cause: the process, or Redis.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

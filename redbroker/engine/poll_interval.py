@@ -3,8 +3,6 @@
 Each process polls the master with the metadata, so its load would grow with the number of workers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 SMALL_CLUSTER_WORKERS = 250

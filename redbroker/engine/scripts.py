@@ -23,8 +23,6 @@ Workers of different versions can run side by side, because each calls its own s
 scripts, so a call with EVALSHA is repeated with EVAL if the script is missing.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from dataclasses import dataclass, replace

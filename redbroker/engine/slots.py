@@ -5,8 +5,6 @@ is the part between the first `{` and the next `}`. Without one, or if it is emp
 `binascii.crc_hqx` is this CRC in C.
 """
 
-from __future__ import annotations
-
 from binascii import crc_hqx
 
 SLOTS = 16_384

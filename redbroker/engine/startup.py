@@ -1,7 +1,5 @@
 """Connects to the storage when an engine opens: starts the embedded server, or waits until Redis is reachable."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -10,8 +10,6 @@ Each call returns a future at once. It ends with the reply (bytes, int, list or 
 whose first key has the same hash slot run in the order in which they were sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol

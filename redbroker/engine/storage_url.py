@@ -1,7 +1,5 @@
 """Reads the setting `storage_url` without a connection: the folder of an embedded server, and a name for messages."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

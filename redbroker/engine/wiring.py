@@ -7,8 +7,6 @@
 Other files of the engine take the few types of features that their annotations need from here.
 """
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import TYPE_CHECKING

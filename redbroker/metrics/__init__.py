@@ -1,7 +1,5 @@
 """Counters of a worker, and Prometheus' text format."""
 
-from __future__ import annotations
-
 from redbroker.metrics.stats import LATENCY_BOUNDS_S, Histogram, Metrics, RedisStats, RequestStats, TopicStats
 from redbroker.metrics.text import Text, format_labels
 

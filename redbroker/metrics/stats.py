@@ -3,8 +3,6 @@
 `prometheus_client` has counters, too, but they take a lock and ten times as long. Only its process metrics are used.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from typing import Any

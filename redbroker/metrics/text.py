@@ -8,8 +8,6 @@ scrape would block the worker for a tenth of a second. This module takes a tenth
     redbroker_partition_bytes{topic="orders",partition="0"} 1048576
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 ESCAPES = str.maketrans({"\\": "\\\\", '"': '\\"', "\n": "\\n"})

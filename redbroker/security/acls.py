@@ -9,8 +9,6 @@ Kafka's StandardAuthorizer:
   are no networks.
 """
 
-from __future__ import annotations
-
 import contextlib
 import enum
 import itertools

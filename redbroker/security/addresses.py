@@ -1,7 +1,5 @@
 """Addresses of clients and servers, as listeners, ACLs and quotas compare them."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Collection
 from ipaddress import IPv6Address, ip_address, ip_network

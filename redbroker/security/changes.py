@@ -1,7 +1,5 @@
 """Changes of users, ACLs and quotas, as the audit log names them. A password or its hash never appears."""
 
-from __future__ import annotations
-
 from redbroker.security.acls import AclBinding
 from redbroker.security.quotas import QuotaEntity
 from redbroker.security.scram import Mechanism
@@ -25,6 +23,6 @@ def describe_change(table: str, field: str, value: str | None) -> dict[str, str]
         quota_key, _, packed_entity = field.partition(":")
         change = "remove quota" if value is None else f"set quota to {float(value):.15g}"
         return {"change": change, "quota": quota_key, "entity": str(QuotaEntity.unpack(packed_entity))}
-    except (ValueError, TypeError, LookupError):  # a newer version has stored the field in another format
+    except ValueError, TypeError, LookupError:  # a newer version has stored the field in another format
         change = f"remove from {table}" if value is None else f"change {table}"
         return {"change": change, "field": field}

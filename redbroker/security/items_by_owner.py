@@ -1,7 +1,5 @@
 """Tracks who has how much of something that all clients share, for example of the connections of a worker."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Generic, TypeVar
 

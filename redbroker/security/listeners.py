@@ -8,8 +8,6 @@
 Clients receive the advertised addresses of the listener that they have connected to.
 """
 
-from __future__ import annotations
-
 import re
 import socket
 from collections import Counter

@@ -1,7 +1,5 @@
 """Kafka's permissions: an operation on a type of resource."""
 
-from __future__ import annotations
-
 import enum
 
 from redbroker.base.command_lines import format_command

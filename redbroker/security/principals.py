@@ -4,8 +4,6 @@ ACLs contain these names. They must equal those of Apache Kafka, which are Java'
 `CN=svc,O=Acme,C=DE`, with the last part of the certificate first.
 """
 
-from __future__ import annotations
-
 import re
 
 import re2

@@ -10,8 +10,6 @@ The workers exchange their demands, and each takes a part of the quota (`compute
 quota.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable
 

@@ -10,8 +10,6 @@ For each type of quota, the first of these that is set applies to a client:
 All connections of the same user or client id share one quota. A default applies to each of its names separately.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import math

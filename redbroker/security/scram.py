@@ -11,8 +11,6 @@ The server stores two keys that are derived from the password. With them it can 
 * As in Kafka, passwords and names are not normalised (SASLprep), and channel binding is not offered.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import hmac

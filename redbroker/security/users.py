@@ -1,7 +1,5 @@
 """Users and their passwords, as Redis stores them: `<mechanism>:<name>` -> credential."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping
 from itertools import islice

@@ -4,8 +4,6 @@ Each one is also a broker config (`RULES` in settings/kafka_configs/tables.py), 
 process applies only while the cluster has no value: see engine/metadata/configs.py.
 """
 
-from __future__ import annotations
-
 from typing import Literal
 
 from redbroker.settings.fields import field

@@ -5,8 +5,6 @@ Set `storage_url` with the flag `--storage-url` (some commands have shorter flag
 their unit (`_ms`, `_bytes`).
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 pydantic can do this, too. But then a worker would start 0.1 s later, and need 10 MB more.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from ast import literal_eval
@@ -145,7 +143,7 @@ def _parse_float(value: Any) -> float:
         if isinstance(value, str) and value.strip().endswith("%"):
             return float(value.strip()[:-1]) / 100
         return float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise ValueError("expected a number") from None
 
 
@@ -177,7 +175,7 @@ def _parse_list_literal(literal: str) -> Any:
     """Parse a list in JSON or Python syntax, such as `["a", "b"]` in an environment variable. Raises ValueError."""
     try:
         return literal_eval(literal)
-    except (ValueError, SyntaxError, TypeError, MemoryError, RecursionError):
+    except ValueError, SyntaxError, TypeError, MemoryError, RecursionError:
         raise ValueError('expected a list such as ["a", "b"], or no brackets') from None
 
 

@@ -3,8 +3,6 @@
 They stay settings: earlier versions offered them, and users raise a limit when an error names it.
 """
 
-from __future__ import annotations
-
 from redbroker.settings.fields import field
 
 

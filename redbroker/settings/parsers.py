@@ -3,8 +3,6 @@
 `config.py` passes these functions to its fields. They raise ValueError with only the reason.
 """
 
-from __future__ import annotations
-
 import re
 
 SASL_MECHANISMS = ("SCRAM-SHA-512", "SCRAM-SHA-256", "PLAIN", "OAUTHBEARER")

@@ -3,8 +3,6 @@
 Errors name the setting and the cause. Those of OpenSSL do not, and it would ask for the passphrase of a key.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import ssl
 from contextlib import suppress
@@ -101,7 +99,7 @@ def check_key(certificate: Certificate, file: Path, setting: str) -> None:
             f"{setting}: the private key in {file} is encrypted; fix: decrypt it with `openssl pkey`, and let only the"
             " user of this process read the file."
         ) from None
-    except (ValueError, UnsupportedAlgorithm):
+    except ValueError, UnsupportedAlgorithm:
         raise SettingsError(
             f"{setting}: {file} has no valid private key in PEM format; fix: name its file with"
             f" {setting.replace('cert', 'key')}."

@@ -1,7 +1,5 @@
 """The settings that name files with secrets, and how errors show these files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 SECRET_FILE_SUFFIXES = ("key_file", "password_file", "users_file", "tokens_file")
@@ -18,6 +16,6 @@ def format_path_unless_secret(setting: str, file: Path) -> str:
         return str(file)
     try:
         is_path = file.exists() or (file.parent.is_dir() and file.parent not in (Path(), Path("/")))
-    except (OSError, ValueError):  # too long, or with a NUL
+    except OSError, ValueError:  # too long, or with a NUL
         is_path = False
     return str(file) if is_path else ""

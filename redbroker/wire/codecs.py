@@ -9,8 +9,6 @@
     xerial    magic 82 'SNAPPY' 00 | version i32 | lowest compatible version i32 | { size i32 | bare snappy } ...
 """
 
-from __future__ import annotations
-
 import struct
 import zlib
 from collections.abc import Callable, Mapping

@@ -8,8 +8,6 @@ Data that are malformed or too large raise CORRUPT_MESSAGE, unknown codecs UNSUP
 Most workers only pass on what clients have compressed. So the libraries are imported when they are first used.
 """
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode, KafkaError
 
 NONE, GZIP, SNAPPY, LZ4, ZSTD = range(5)

@@ -4,8 +4,6 @@ The broker does not need them to run a group. It reads them to show the topics o
 members, and to convert a classic group to KIP-848. Each version only adds fields at the end.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

@@ -9,8 +9,6 @@ Flexible versions use request header v2 and response header v1. The client id ha
 The ApiVersions response always has header v0, so that every client can read it (KIP-511): pass `flexible=False`.
 """
 
-from __future__ import annotations
-
 import ctypes
 import struct
 from typing import NamedTuple

@@ -11,8 +11,6 @@ Rules of the generated decoders:
   its arrays have more than `ITEMS_MAX` items in total, because a decoded item needs fifty times its bytes.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from itertools import groupby

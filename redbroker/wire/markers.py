@@ -4,8 +4,6 @@ The key of the only record is `version i16 = 0, type i16` (0 abort, 1 commit), a
 coordinator epoch i32`. Consumers read the type, and do not return the record.
 """
 
-from __future__ import annotations
-
 import struct
 
 from redbroker.wire.record_set import Record, join_records

@@ -4,8 +4,6 @@ The hash is murmur2 with Kafka's seed, as in `Utils.murmur2` and `BuiltInPartiti
 (`consistent_random`): set `partitioner=murmur2_random` there to get the same partitions.
 """
 
-from __future__ import annotations
-
 SEED = 0x9747B28C
 MULTIPLIER = 0x5BD1E995
 MASK_32 = 0xFFFFFFFF

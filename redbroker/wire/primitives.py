@@ -8,8 +8,6 @@ In flexible versions, every struct ends with a tagged section (KIP-482):
     count uvarint   { tag uvarint   size uvarint   value: size bytes } * count
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NoReturn
 from uuid import UUID

@@ -11,8 +11,6 @@ one byte, so this case needs no function call.
 faster: they run `_record_set.c` if that could be compiled.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple

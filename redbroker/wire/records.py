@@ -19,8 +19,6 @@ A broker usually calls only `check_produced` (`validation.py`) when it receives 
 it.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple

@@ -3,8 +3,6 @@
 Without it, every request is read in full, and `place_batches` runs in Python.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.wire.records import LENGTH_END, OFFSET_AND_EPOCH, Buffer, read_header
@@ -13,7 +11,7 @@ try:  # optional: needs a C compiler and Python's headers at installation
     from redbroker.wire import _repeated as compiled
 
     compiled.encode_responses((b"", b"", b"", False), [], {})  # a TypeError if it was built from an older source
-except (ImportError, TypeError):
+except ImportError, TypeError:
     compiled = None  # type: ignore[assignment]
 
 __all__ = ["compiled", "place_batches"]

@@ -15,8 +15,6 @@ Decoders accept bytes, bytearray and memoryview. They return byte fields and rec
 without a copy. They raise only `MalformedMessage`. The memory that they use is limited by the size of the message.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -4,8 +4,6 @@ start of the data                           0x00 | id, 4 bytes | Protobuf: which
 header __key_schema_id, __value_schema_id   the same, or 0x01 | GUID, 16 bytes | Protobuf: which message
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 Headers = Sequence[tuple[str, bytes | None]]

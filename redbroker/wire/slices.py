@@ -4,8 +4,6 @@ Records are copied byte for byte. Their deltas stay valid, because the new batch
 timestamp and lastOffsetDelta. Only maxTimestamp, the count and the checksum change.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 

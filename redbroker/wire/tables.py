@@ -20,8 +20,6 @@
 The names (in snake_case), types and versions are those of Kafka's message definitions.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -12,8 +12,6 @@ ones. It decompresses a batch only if maxTimestamp is wrong or may be that of th
 stored without changes.
 """
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.wire.compression import CODEC_NAMES, ZSTD, decompress
 from redbroker.wire.record_set import RECORD_BYTES_MIN, is_compiled, newest_time

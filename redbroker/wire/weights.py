@@ -4,8 +4,6 @@
 machine. The weights must never change: processes of all versions must find the same owners.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 try:  # optional: needs a C compiler and Python's headers at installation

@@ -1,7 +1,5 @@
 """The admin client with a real Valkey."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

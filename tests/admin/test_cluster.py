@@ -1,7 +1,5 @@
 """Each change has the same effect, the same guards and the same audit line through every way in."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """Files with configs are read as people save them."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.admin.config_files import read_file

@@ -1,7 +1,5 @@
 """Times and sizes with units."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.admin.config_units import parse_duration_flag, parse_size_flag, without_units

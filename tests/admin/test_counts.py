@@ -1,7 +1,5 @@
 """What people see of topics that transactions have written: markers and aborted records are no records."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

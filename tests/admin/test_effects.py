@@ -1,7 +1,5 @@
 """What each tool announces for a change of a queue, compared with the jobs that then run, or never do."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import html

@@ -1,7 +1,5 @@
 """Retry topics are folded into their topic and group, and no lag and no other topic gets lost."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """`redbroker group forget-topic`, over Redis and through the Kafka port."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

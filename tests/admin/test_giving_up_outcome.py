@@ -1,7 +1,5 @@
 """What operators see of a waiting key, and do with it. The referee is the list of what the handler has finished."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """Commands keep and show what a group has done beyond its commit, over Redis and through the Kafka port."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from random import Random

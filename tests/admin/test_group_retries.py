@@ -1,7 +1,5 @@
 """The retry topics of a group are found without their source, and lose only the records that the preview has shown."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Many waiting keys are given up, or tried now. The referees are the handler's calls, and the dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """Times as people and other tools write them."""
 
-from __future__ import annotations
-
 from datetime import UTC
 
 import pytest

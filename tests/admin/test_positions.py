@@ -1,7 +1,5 @@
 """Positions in a log, as options take them."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

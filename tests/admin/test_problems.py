@@ -1,7 +1,5 @@
 """A dismissal lasts until more of the same happens, and the advice for a reader that has ended fits that reader."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

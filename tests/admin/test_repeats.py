@@ -1,7 +1,5 @@
 """A repair that would make a group handle a record twice is refused, unless the user insists."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

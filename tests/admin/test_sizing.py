@@ -1,7 +1,5 @@
 """The arithmetic of `redbroker size`, and the memory of a real Redis that it stands on."""
 
-from __future__ import annotations
-
 import os
 import random
 

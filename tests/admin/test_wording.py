@@ -1,7 +1,5 @@
 """Texts for people."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.admin.wording import format_ranges

@@ -1,7 +1,5 @@
 """The app on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """An app accepts the settings of its producer, its consumers and its storage."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

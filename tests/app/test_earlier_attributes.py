@@ -1,7 +1,5 @@
 """Programs can read the attributes that the app had in version 0.7.0."""
 
-from __future__ import annotations
-
 import asyncio
 import warnings
 from typing import Any

@@ -1,7 +1,5 @@
 """Finding the app that a command line names."""
 
-from __future__ import annotations
-
 import sys
 from types import ModuleType
 

@@ -1,7 +1,5 @@
 """Pauses between attempts, and names of retry topics."""
 
-from __future__ import annotations
-
 import doctest
 import pickle
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Wrong arguments of the SDK fail where they are written. The error names the argument and the fix."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import timedelta

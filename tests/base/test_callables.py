@@ -1,7 +1,5 @@
 """Annotations that only type checkers know change nothing for the others. From Python 3.14 on, they need no quotes."""
 
-from __future__ import annotations
-
 import sys
 from types import ModuleType
 

@@ -1,7 +1,5 @@
 """The Python processes that RedBroker starts import nothing from the current folder."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The names of Kafka clients on the map of services."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.client_names import name_kafka_client

@@ -1,7 +1,5 @@
 """`difference` compares the data of two values, also where `==` would compare something else."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from datetime import UTC, datetime, timedelta, timezone

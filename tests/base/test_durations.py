@@ -3,8 +3,6 @@
 A row of `ARGUMENTS` passes a duration to one argument, and returns the seconds that take effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -1,7 +1,5 @@
 """Names of earlier versions still work."""
 
-from __future__ import annotations
-
 import importlib
 import subprocess
 import sys

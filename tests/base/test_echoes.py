@@ -1,7 +1,5 @@
 """The error of a server is shown without the password that it repeats."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.echoes import hide_password

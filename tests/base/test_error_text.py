@@ -1,7 +1,5 @@
 """Exceptions as text. Making the text never raises."""
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Callable

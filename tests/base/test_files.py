@@ -1,7 +1,5 @@
 """Changes of files are found once."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from redbroker.base.files import FileChanges

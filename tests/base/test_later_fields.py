@@ -1,7 +1,5 @@
 """What a later version has added to stored values is still there after ordinary changes by this one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.later_fields import extract_unknown_fields

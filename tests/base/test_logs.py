@@ -1,7 +1,5 @@
 """Logs for people and for machines."""
 
-from __future__ import annotations
-
 import io
 import logging
 from collections.abc import Iterator

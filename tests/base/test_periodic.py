@@ -1,7 +1,5 @@
 """An error ends one round of periodic work, and never the task. Tasks wake together, and never late."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

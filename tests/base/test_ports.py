@@ -1,7 +1,5 @@
 """`::` stands for all addresses, also those of IPv4, on each kind of port."""
 
-from __future__ import annotations
-
 import socket
 import sys
 

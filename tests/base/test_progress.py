@@ -1,7 +1,5 @@
 """The rule for stalls, against a model that keeps the whole history."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

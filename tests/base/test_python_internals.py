@@ -1,7 +1,5 @@
 """Each private name of Python still does what RedBroker uses it for."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

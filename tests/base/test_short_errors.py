@@ -1,7 +1,5 @@
 """A program that cannot open its storage ends with one line."""
 
-from __future__ import annotations
-
 import socket
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Text files as editors save them. Those of 100 kB are read or rejected at once, whatever they repeat."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import time

@@ -1,7 +1,5 @@
 """A timeout raises TimeoutError, also in a task that was cancelled, on every version of Python."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

@@ -1,7 +1,5 @@
 """One call logs a trouble and lists it, and one ends it."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What every layer shares."""
 
-from __future__ import annotations
-
 from redbroker.base.types import split_into_chunks
 
 

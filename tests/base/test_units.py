@@ -1,7 +1,5 @@
 """Times and sizes with units."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.units import parse_size_bytes, parse_time_ms

@@ -1,7 +1,5 @@
 """JSON with too many items is undecodable. What is in its strings does not count."""
 
-from __future__ import annotations
-
 import json
 from random import Random
 from typing import Any

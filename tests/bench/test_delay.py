@@ -1,7 +1,5 @@
 """The proxy of the benchmarks delays bytes as a network does."""
 
-from __future__ import annotations
-
 import os
 import socket
 import time

@@ -1,7 +1,5 @@
 """docs/internals/large-clusters.md multiplies the newest costs of single processes."""
 
-from __future__ import annotations
-
 from bench.fleet_tables import format_fleet_tables
 from bench.harness import Results, add_round, as_json
 from bench.page import BEGIN, END, LARGE_CLUSTERS, load_runs

@@ -1,7 +1,5 @@
 """Contenders that take turns are compared within each turn. A row that seems slower gets more rounds."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench.__main__ import main

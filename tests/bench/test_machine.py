@@ -1,7 +1,5 @@
 """The benchmarks do not measure an installation that lacks RedBroker's C code, and they prepare memory."""
 
-from __future__ import annotations
-
 import os
 import sys
 

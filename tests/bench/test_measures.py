@@ -1,7 +1,5 @@
 """Each measure has a workload that returns it, so that a full run does not stop in the middle."""
 
-from __future__ import annotations
-
 from bench.harness import Results, add_round, choose
 from bench.measures import MEASURES
 from bench.runs import Sample

@@ -1,7 +1,5 @@
 """docs/internals/benchmarks.md shows the newest files of bench/results."""
 
-from __future__ import annotations
-
 from bench.harness import Results, add_round, as_json
 from bench.measures import FAR_CELERY, FAR_KAFKA, FAR_REDIS, FAR_WORKER
 from bench.page import (

@@ -1,7 +1,5 @@
 """The simulation of a large cluster still runs."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Fixtures for tests of the broker: workers without sockets, and both event loops."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack

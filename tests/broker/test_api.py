@@ -1,7 +1,5 @@
 """The registry of APIs, and docs/reference/protocol.md."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from pathlib import Path

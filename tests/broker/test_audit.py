@@ -1,7 +1,5 @@
 """The audit log names who did what, stays small, and never loses a change."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from contextlib import AsyncExitStack

@@ -1,7 +1,5 @@
 """Every API requires the permissions that it declares, in every version, with Kafka's error codes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """One request and its response: errors, and the segments of a response."""
 
-from __future__ import annotations
-
 import logging
 import struct
 from collections.abc import Iterator

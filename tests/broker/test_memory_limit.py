@@ -1,7 +1,5 @@
 """The default memory for the newest records."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.broker import memory_limit

@@ -1,7 +1,5 @@
 """Each advertised version is answered, and a client that sends an older one is named in a warning."""
 
-from __future__ import annotations
-
 import logging
 import struct
 import uuid

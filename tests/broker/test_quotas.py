@@ -1,7 +1,5 @@
 """Clients above their quota receive throttle times, and no other client does."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Every request that changes something for others has a line in the audit log, with the user's name."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import orjson

@@ -1,7 +1,5 @@
 """A worker starts, serves and drains."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Fixtures for tests of commands."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.servers import Server

@@ -1,7 +1,5 @@
 """`redbroker acl`: the most frequent needs, each with one command."""
 
-from __future__ import annotations
-
 import shlex
 from pathlib import Path
 

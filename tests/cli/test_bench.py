@@ -1,7 +1,5 @@
 """`redbroker bench` measures, and deletes its topic."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.command import command

@@ -1,7 +1,5 @@
 """`redbroker cluster` on real voters and servers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Completion of names by the Tab key; names that a shell could run are not offered."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

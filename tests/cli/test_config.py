@@ -1,7 +1,5 @@
 """`redbroker cluster config` and `redbroker config` change broker and group configs, without Java or a worker."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.settings.kafka_configs.tables import RULES

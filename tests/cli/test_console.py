@@ -1,7 +1,5 @@
 """`redbroker console` shows the pages without a worker, and allows changes only with --write."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 

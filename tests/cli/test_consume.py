@@ -1,7 +1,5 @@
 """How records are printed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

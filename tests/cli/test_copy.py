@@ -1,7 +1,5 @@
 """`redbroker topic copy`: the new topic has the same records."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """CSV files as people save them give the same rows, or an error that names the line and the fix."""
 
-from __future__ import annotations
-
 import io
 import re
 

@@ -1,7 +1,5 @@
 """`redbroker dev --copies 3`: what a newcomer does with it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

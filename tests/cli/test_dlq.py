@@ -1,7 +1,5 @@
 """`redbroker dlq`: dead letters are found, shown, and resent once."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`redbroker dlq dismiss`: dismissed dead letters stay in their topic, but are neither counted nor resent."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any

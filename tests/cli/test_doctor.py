@@ -1,7 +1,5 @@
 """`redbroker doctor` finds settings that can lose records."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """`lag`, `topic list` and `group describe` fold retry topics for people, and never for scripts."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`redbroker group`: lag, members, moving and deleting, on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import struct

@@ -1,7 +1,5 @@
 """`redbroker group rename`, and `group delete --retry-topics`: over Redis, and with a login."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

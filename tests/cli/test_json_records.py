@@ -1,7 +1,5 @@
 """Records come from the JSON that `redbroker consume` and other tools write."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`redbroker lag`: a row for every group and topic, the largest lag first, and an exit code for scripts."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

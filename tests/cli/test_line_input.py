@@ -1,7 +1,5 @@
 """Lines are read from pipes and files in any encoding that editors and shells write."""
 
-from __future__ import annotations
-
 import bz2
 import codecs
 import contextlib

@@ -1,7 +1,5 @@
 """Lines of text become records."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """`redbroker mirror`: its options and its output. `tests/features/mirror` tests what it copies."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Output of commands, on a terminal and in a pipe."""
 
-from __future__ import annotations
-
 import io
 from collections.abc import Iterator
 from typing import Any

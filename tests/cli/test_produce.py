@@ -1,7 +1,5 @@
 """`redbroker produce` on a real server."""
 
-from __future__ import annotations
-
 import json
 import re
 import signal

@@ -1,7 +1,5 @@
 """`redbroker queue`: jobs in each state, workers, schedules and dead letters of a real queue."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

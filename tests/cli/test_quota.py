@@ -1,7 +1,5 @@
 """`redbroker quota` on a real server."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

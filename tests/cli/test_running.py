@@ -1,7 +1,5 @@
 """How commands run in the process of the tests."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

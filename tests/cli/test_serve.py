@@ -1,7 +1,5 @@
 """A worker as a process: its `ready` line, its signals, its failures."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

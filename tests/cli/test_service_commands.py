@@ -1,7 +1,5 @@
 """The commands of a service, if typer parses their command line."""
 
-from __future__ import annotations
-
 import json
 import sys
 from types import ModuleType

@@ -1,7 +1,5 @@
 """`redbroker services` in its three formats."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """`redbroker size`."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.command import as_json, command, failure

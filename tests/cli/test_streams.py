@@ -1,7 +1,5 @@
 """`redbroker streams`: the graph, the tasks and the stores of an application, and its reset."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """What `redbroker streams describe --plan` says of each planned fact."""
 
-from __future__ import annotations
-
 from redbroker import RedBroker, tumbling
 from redbroker.cli.streams_plan_view import draw_plan, format_plan, has_plan
 from redbroker.features.streams.plan.steps import adopt_state, make_plan

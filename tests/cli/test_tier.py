@@ -1,7 +1,5 @@
 """`redbroker tier status`: where the records of tiered topics are, without access to the bucket."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

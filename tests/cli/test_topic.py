@@ -1,7 +1,5 @@
 """`redbroker topic` on a real server."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from pathlib import Path

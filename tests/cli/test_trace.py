@@ -1,7 +1,5 @@
 """`redbroker trace`, over Redis and with a Kafka login."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`redbroker transaction`: what is open, for how long, and how to end it, on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A worker's interpreter settings. They are tested in a subprocess, because they would affect all other tests."""
 
-from __future__ import annotations
-
 from tests.support.programs import run_program
 
 PROGRAM = """

@@ -1,7 +1,5 @@
 """`redbroker user` on a real server."""
 
-from __future__ import annotations
-
 import contextlib
 import getpass
 import io

@@ -1,7 +1,5 @@
 """`redbroker version`."""
 
-from __future__ import annotations
-
 from importlib.metadata import version
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """`redbroker voter`: TLS, passwords and limited permissions between all parts, and errors at the start."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

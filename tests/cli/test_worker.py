@@ -1,7 +1,5 @@
 """`redbroker worker` and `redbroker dev`: their flags become settings, and their start imports little."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The ports and addresses of several workers."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

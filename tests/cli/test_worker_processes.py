@@ -1,7 +1,5 @@
 """`redbroker worker --workers 3`: real clients use all workers, also while one is killed."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

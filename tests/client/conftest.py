@@ -1,7 +1,5 @@
 """A connection that the SDK's clients share in a test."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The clients without async: in one thread, in many, interrupted, never closed."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The system's clock, and the clock that a test advances."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """The settings of a client: both kinds of names, and the errors for wrong ones."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from typing import Any

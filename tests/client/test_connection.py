@@ -1,7 +1,5 @@
 """Clients that share a connection, and clients with their own."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The headers of retries and dead letters."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Each setting of other Kafka clients works in the SDK, or its error says what to do instead."""
 
-from __future__ import annotations
-
 import inspect
 
 import aiokafka

@@ -1,7 +1,5 @@
 """The generated types have exactly the settings that the clients accept."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from pathlib import Path

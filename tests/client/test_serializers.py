@@ -1,7 +1,5 @@
 """An encoded value is decoded to an equal one, or encoding it raises an error."""
 
-from __future__ import annotations
-
 import dataclasses
 import math
 from datetime import UTC, date, datetime

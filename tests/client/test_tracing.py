@@ -1,7 +1,5 @@
 """A trace continues from senders to handlers and retries. Without OpenTelemetry, nothing changes."""
 
-from __future__ import annotations
-
 import itertools
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Fixtures for the console: `site` is a running one, `tab` a page in a real browser."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Who may use the console: other web sites may not, although they can use the browser of a user."""
 
-from __future__ import annotations
-
 import functools
 import http.server
 import re

@@ -1,7 +1,5 @@
 """Every page of the console, and what all responses have in common."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

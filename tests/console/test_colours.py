@@ -1,7 +1,5 @@
 """Colours change no text, and the name of each field leads to that field. Python's `json` is the referee."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

@@ -1,7 +1,5 @@
 """A reader who follows the lines of a graph finds the operations that the application has connected."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

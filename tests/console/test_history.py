@@ -1,7 +1,5 @@
 """The console's history: rates and lag of the last hour, gaps while Redis is silent, and its limits."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from typing import Any

@@ -1,7 +1,5 @@
 """The dry run of a command and the preview of its page show one plan, and the operation then carries it out."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

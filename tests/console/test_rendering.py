@@ -1,7 +1,5 @@
 """The filters of templates."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.console.rendering import TEMPLATES

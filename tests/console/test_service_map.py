@@ -1,7 +1,5 @@
 """The picture of any system loses no link, has no cycle, and does not depend on rates or states."""
 
-from __future__ import annotations
-
 from graphlib import TopologicalSorter
 
 import pytest

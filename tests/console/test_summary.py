@@ -1,7 +1,5 @@
 """The pages of a topic begin with its size, rate, retention and groups, as far as the user may see them."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

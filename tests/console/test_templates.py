@@ -5,8 +5,6 @@ The test opens one page of every kind that links lead to, from the overview on. 
 and add to `fill` what they show. CI reads the HTML of all of them, and opens only a few in a browser.
 """
 
-from __future__ import annotations
-
 import html
 import re
 from typing import Any

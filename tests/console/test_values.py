@@ -1,7 +1,5 @@
 """How keys and values look: nothing is lost or changed, and hostile bytes are harmless and fast."""
 
-from __future__ import annotations
-
 import time
 
 import orjson

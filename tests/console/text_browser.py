@@ -3,8 +3,6 @@
 A page costs Chromium many times as much processor time. So CI uses Chromium only for scripts and layout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from html.parser import HTMLParser

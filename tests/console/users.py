@@ -1,7 +1,5 @@
 """Users of a console with ACLs, as its worker names them. `root` is a super user."""
 
-from __future__ import annotations
-
 import html
 import re
 from collections.abc import Iterator

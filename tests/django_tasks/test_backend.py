@@ -3,8 +3,6 @@
 Before Python 3.12 it uses the backport; `make test-newest-versions` has Django 6.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

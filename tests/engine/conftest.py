@@ -1,7 +1,5 @@
 """An engine, or only its storage, on an empty server. A test file that needs other settings has its own fixture."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """An idle sender stops polling, and its next write is as safe as that of any other process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

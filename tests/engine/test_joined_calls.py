@@ -1,7 +1,5 @@
 """Joined calls have the replies, the errors and the effects that they would have alone."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Partitions, groups and the cluster never share a key, and each of them has all its keys in one slot."""
 
-from __future__ import annotations
-
 import inspect
 from typing import Any
 

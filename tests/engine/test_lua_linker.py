@@ -1,7 +1,5 @@
 """Scripts define the functions of libraries only where they need them, and each name keeps its meaning."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """What a log line names as the cause of missing heartbeats."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """In a large cluster, each process polls less often."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock, Mock
 

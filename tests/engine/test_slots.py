@@ -1,7 +1,5 @@
 """The hash slot of a key, compared with Redis."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.engine.slots import key_slot

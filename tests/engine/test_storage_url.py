@@ -1,7 +1,5 @@
 """The folder of an embedded server, and URLs in messages."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The example reads orders of two versions, and sends invoices in Avro."""
 
-from __future__ import annotations
-
 from examples.avro_orders import Invoice, Order, app
 from tests.support.schemas import avro_bytes
 

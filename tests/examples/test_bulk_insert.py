@@ -1,7 +1,5 @@
 """The example inserts valid orders, also after its database was unavailable."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Follows docs/guides/django.md with gunicorn, PostgreSQL and Redis. SQL decides whether each order has one invoice."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

@@ -1,7 +1,5 @@
 """The example adds the customer as it is at the time of the order."""
 
-from __future__ import annotations
-
 import orjson
 
 from examples.enrichment import Customer, Order, app

@@ -1,7 +1,5 @@
 """A user follows docs/guides/production.md, with real processes and servers. SQL says whether the shop is right."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -1,7 +1,5 @@
 """The script moves what a real Celery has put into a real Redis."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

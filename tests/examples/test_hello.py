@@ -1,7 +1,5 @@
 """The example sends a record and returns its position."""
 
-from __future__ import annotations
-
 from examples.hello import hello
 from tests.support.servers import Server
 

@@ -1,7 +1,5 @@
 """The example of job functions."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The example of a job queue."""
 
-from __future__ import annotations
-
 import pytest
 
 from examples.job_queue import Email, app, busy, emails, order, sent

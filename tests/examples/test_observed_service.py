@@ -1,7 +1,5 @@
 """The service runs as the Deployment in deploy/kubernetes/service says, with the variables that Kubernetes adds."""
 
-from __future__ import annotations
-
 import urllib.request
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The example of jobs in processes of their own."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """The example prints the records of a topic from a time on."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """One command starts the four services. A user finds out why one order is not shipped, and repairs it with commands."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The example bills and ships orders, and has dead letters for the console."""
 
-from __future__ import annotations
-
 import pytest
 
 from examples import shop

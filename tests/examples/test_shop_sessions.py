@@ -1,7 +1,5 @@
 """The example ends a visit half an hour after its last click."""
 
-from __future__ import annotations
-
 from examples.shop_sessions import Click, app
 
 

@@ -1,7 +1,5 @@
 """The example stores each line as a record."""
 
-from __future__ import annotations
-
 from examples.sync_script import send_lines
 from tests.support.servers import Server
 

@@ -1,7 +1,5 @@
 """The FastAPI service runs with a real server, and is called over ASGI."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """The example counts each word once, also in a second run."""
 
-from __future__ import annotations
-
 from examples.word_count import count
 from tests.support.servers import Server
 

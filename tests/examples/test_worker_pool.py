@@ -1,7 +1,5 @@
 """The worker pool handles the jobs of one account in order."""
 
-from __future__ import annotations
-
 from examples.worker_pool import app, balances, jobs
 
 

@@ -1,7 +1,5 @@
 """When alerts fire and which labels they have, by promtool, and which of them a real Alertmanager silences."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

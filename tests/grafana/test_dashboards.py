@@ -1,7 +1,5 @@
 """The JSON of the dashboards, compared with Grafana's own types. Grafana ignores an option that it does not know."""
 
-from __future__ import annotations
-
 import enum
 import json
 import re

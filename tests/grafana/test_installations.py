@@ -1,7 +1,5 @@
 """Each alert is written so that it can be separated. The tests of the alerts run them in several installations."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

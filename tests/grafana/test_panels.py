@@ -1,7 +1,5 @@
 """Queries of all panels and alerts, run by a Prometheus that scrapes workers and an app under load."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

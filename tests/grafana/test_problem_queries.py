@@ -1,7 +1,5 @@
 """Each problem that needs a person has an alert, which stands as long as the problem. A series has 5 s steps."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import get_args
 

@@ -1,7 +1,5 @@
 """The overview can word each problem that a worker exports."""
 
-from __future__ import annotations
-
 from typing import get_args
 
 from grafana.panels import DASHBOARDS

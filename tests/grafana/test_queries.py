@@ -1,7 +1,5 @@
 """What panels show for given series, computed by promtool. A series has a value every 5 s."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

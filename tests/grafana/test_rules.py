@@ -1,7 +1,5 @@
 """Users route and silence by the labels of released alerts. Those of 0.11 stay as they are, also in Kubernetes."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Which installation a dashboard shows, computed by promtool."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

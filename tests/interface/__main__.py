@@ -3,8 +3,6 @@
 If something is gone or has changed, it writes nothing, unless `--break` says that this is deliberate.
 """
 
-from __future__ import annotations
-
 import contextlib
 import io
 import sys

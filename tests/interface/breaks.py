@@ -8,8 +8,6 @@
 All new lines are additions, except for an option or argument that an existing command requires.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterable, Iterator

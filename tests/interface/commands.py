@@ -1,7 +1,5 @@
 """All commands with their arguments and options."""
 
-from __future__ import annotations
-
 import enum
 import inspect
 import types

@@ -3,8 +3,6 @@
 A renamed volume would look like lost data.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import tomllib

@@ -1,7 +1,5 @@
 """All lists, and the files that contain them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import pairwise
 from pathlib import Path

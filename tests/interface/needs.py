@@ -3,8 +3,6 @@
 This list must not grow: the Redis users of installations have only the permissions that an earlier version printed.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What RedBroker returns to scripts and dashboards: JSON, HTTP, metrics, logs and traces of a running cluster."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import logging

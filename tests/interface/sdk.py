@@ -1,7 +1,5 @@
 """What Python programs use: functions, and classes with their methods and fields."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import enum

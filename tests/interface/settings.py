@@ -1,7 +1,5 @@
 """Settings of workers, commands and SDK clients, and what Kafka's clients can use."""
 
-from __future__ import annotations
-
 import re
 import types
 import typing

@@ -3,8 +3,6 @@
 Names of topics, groups and the like begin with a capital letter, which no key of RedBroker does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator

@@ -3,8 +3,6 @@
 The fixtures of released versions have only what lasts. These lines also have what exists for a moment, or is rare.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

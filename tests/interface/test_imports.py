@@ -1,7 +1,5 @@
 """Importing RedBroker changes nothing for the rest of a program, except that log formats can name its fields."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

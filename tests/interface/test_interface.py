@@ -1,7 +1,5 @@
 """Programs, scripts and dashboards that use one version work with each later one."""
 
-from __future__ import annotations
-
 import functools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each command that a message or a page proposes can be pasted into a shell as it stands."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

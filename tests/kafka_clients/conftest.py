@@ -1,7 +1,5 @@
 """Two workers with one Valkey. The tests connect real clients to them."""
 
-from __future__ import annotations
-
 import os
 import uuid
 from collections.abc import Iterator

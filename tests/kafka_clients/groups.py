@@ -4,8 +4,6 @@ No record may be missing. A record may only be processed twice if its member cra
 was rejected. In the end, the group must have committed the high watermark of every partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Users with few permissions: what real clients can do, and how they report what they cannot."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

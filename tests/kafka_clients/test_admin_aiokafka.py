@@ -1,7 +1,5 @@
 """The admin client of aiokafka, with two workers. It uses old versions of the admin APIs."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 

@@ -3,8 +3,6 @@
 `make test-kafka-clients` runs it.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The admin client of confluent-kafka (librdkafka, which clients of most languages use), with two workers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

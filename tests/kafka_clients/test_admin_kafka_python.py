@@ -1,7 +1,5 @@
 """The admin client of kafka-python, with two workers. It uses the newest version of each API."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """aiokafka with two workers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

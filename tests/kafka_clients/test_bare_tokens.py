@@ -1,7 +1,5 @@
 """Logins with version 0 of SaslHandshake, after which the messages of the mechanism have no Kafka header."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """confluent-kafka (librdkafka) with two workers."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """The consumer protocol (KIP-848) of librdkafka with two workers: rebalances, and groups that change the protocol."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

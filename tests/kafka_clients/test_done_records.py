@@ -1,7 +1,5 @@
 """Kafka's clients list the offsets of a group whose commits have notes of done records, of many lengths."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

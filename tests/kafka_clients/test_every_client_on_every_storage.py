@@ -1,7 +1,5 @@
 """Every client reads the records of every client, with an embedded Valkey and a cluster of 3 + 3."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 

@@ -3,8 +3,6 @@
 `make test-kafka-clients` runs them.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Groups of three members at two workers. Members join, leave, crash and return during a constant load."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.kafka_clients.conftest import Cluster

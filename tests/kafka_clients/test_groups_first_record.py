@@ -1,7 +1,5 @@
 """The time until a consumer in a new group receives its first record. Kafka waits for three seconds."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 `REDBROKER_FUZZ_SECONDS=60 pytest tests/kafka_clients/test_hostile_frames.py -m long -k fuzz` fuzzes for a minute.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

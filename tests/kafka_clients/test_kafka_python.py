@@ -1,7 +1,5 @@
 """kafka-python 3 with two workers. It uses the newest versions, topic ids and fetch sessions."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """kcat with two workers. Debian's contains librdkafka 2.0.2, which misreads tagged fields with default values."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 

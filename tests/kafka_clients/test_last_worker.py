@@ -1,7 +1,5 @@
 """A client survives when the last worker has left the cluster, but still answers requests."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from subprocess import PIPE, Popen

@@ -1,7 +1,5 @@
 """Real clients log in: with the right password, with a wrong one, and as an unknown user."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

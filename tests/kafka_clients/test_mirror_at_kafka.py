@@ -1,7 +1,5 @@
 """`redbroker mirror` copies from Apache Kafka, with a login. `make test-kafka-clients` runs this test."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

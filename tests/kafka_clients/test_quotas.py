@@ -1,7 +1,5 @@
 """Real clients that send as fast as they can get their quota from three workers together, and no more."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

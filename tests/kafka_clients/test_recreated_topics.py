@@ -1,7 +1,5 @@
 """A topic is deleted and created again while librdkafka reads and writes it."""
 
-from __future__ import annotations
-
 import time
 import uuid
 

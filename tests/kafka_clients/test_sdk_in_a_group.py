@@ -1,7 +1,5 @@
 """Consumers and apps of the SDK in a group: alone, with members of confluent-kafka, and with kills."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.kafka_clients.conftest import Cluster

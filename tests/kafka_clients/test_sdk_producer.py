@@ -1,7 +1,5 @@
 """Kafka clients read records of the SDK: every codec, keys, headers and null values."""
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 

@@ -1,7 +1,5 @@
 """A short choice of test_security_matrix.py, and what a consumer gets if it loses its right during a long poll."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

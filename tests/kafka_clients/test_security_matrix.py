@@ -5,8 +5,6 @@
 At Apache Kafka, they check the expectations: the same logins must work, and the same ones must fail.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 import time

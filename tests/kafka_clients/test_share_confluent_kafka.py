@@ -1,7 +1,5 @@
 """The share consumer of confluent-kafka (librdkafka) with two workers, or with Apache Kafka on KAFKA_PORTS."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 With KAFKA_PORTS=9092 they use an Apache Kafka on that port, which needs group.share.min.record.lock.duration.ms=1000.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterator

@@ -6,8 +6,6 @@ LIBRDKAFKA_TESTS is the folder `tests` of librdkafka 2.16 or later, with the bui
 * 0179, two of its parts: they expect that a response never has records of two partitions.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

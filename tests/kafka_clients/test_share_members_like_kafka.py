@@ -3,8 +3,6 @@
 `share_groups/differences.txt` has the answers that are different on purpose, with reasons.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 With KAFKA_PORTS=9092 they use an Apache Kafka on that port. The test of permissions always compares with Apache Kafka.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator

@@ -4,8 +4,6 @@ Its driver writes 20,000 records in 90 seconds. Its application computes windows
 `exactly_once_v2`. Then the driver compares the committed results with its input.
 """
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`make suites`, with a tiny tree."""
 
-from __future__ import annotations
-
 import datetime
 import sys
 from dataclasses import replace

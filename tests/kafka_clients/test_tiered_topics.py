@@ -1,7 +1,5 @@
 """Kafka clients use topics whose older records are in the bucket."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

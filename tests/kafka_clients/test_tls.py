@@ -1,7 +1,5 @@
 """Real clients on workers with two listeners: one without TLS, one that requires a client certificate."""
 
-from __future__ import annotations
-
 import re
 import socket
 import time

@@ -1,7 +1,5 @@
 """Real clients log in with tokens of an identity provider, and get new ones in time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Real Kafka clients in transactions."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import re

@@ -3,8 +3,6 @@
 They also check that the recorded answers of Apache Kafka are right.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Apache Kafka's own programs that use transactions: Kafka Streams, the message copier and the command line."""
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import AbstractContextManager

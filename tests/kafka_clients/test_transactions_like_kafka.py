@@ -4,8 +4,6 @@
 running server: python -m tests.kafka_clients.transactions 127.0.0.1:9092 "EndTxn v5".
 """
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

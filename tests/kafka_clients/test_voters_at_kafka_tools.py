@@ -1,7 +1,5 @@
 """Kafka's own tools show the voters, and report a missing copy. `make test-kafka-clients` runs it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The examples of docs/guides/apache-kafka.md run, on a worker and on Apache Kafka."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The commands of docs/guides/backup.md restore the data of each kind of storage."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """A shell runs the examples of the guide to the command line."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

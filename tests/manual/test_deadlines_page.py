@@ -1,7 +1,5 @@
 """The code of docs/guides/deadlines-and-requests.md works as a reader would follow it."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The row about sends in a handler or job is tested in tests/app/sending/test_time_limit.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """The code and the commands of docs/guides/from-faststream.md work as a reader would follow them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

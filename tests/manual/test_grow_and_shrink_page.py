@@ -4,8 +4,6 @@ The tests take the server and its tools from the PATH; `make test-redis-versions
 With `-s`, they print the longest wait and the warnings of each step. PARTITION_MB=20 makes the large partition smaller.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

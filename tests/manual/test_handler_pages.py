@@ -1,7 +1,5 @@
 """The guides about handlers, tests, shared topics and clients work as a reader would follow them."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import json

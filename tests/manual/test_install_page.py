@@ -1,7 +1,5 @@
 """The versions and commands in docs/guides/install.md agree with the two packages."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

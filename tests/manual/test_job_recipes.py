@@ -1,7 +1,5 @@
 """The recipes of the job guides also work with the settings that django.md and from-celery.md recommend."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

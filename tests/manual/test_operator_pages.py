@@ -1,7 +1,5 @@
 """The first commands of docs/guides/workers.md and docs/guides/rules.md print what these pages show."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """The examples of the pages about the outbox and the inbox run, with real databases."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

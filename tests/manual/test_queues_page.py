@@ -1,7 +1,5 @@
 """The examples of docs/guides/queues.md and share-groups.md run, and the first ones of jobs.md and from-celery.md."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import importlib

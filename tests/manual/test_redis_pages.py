@@ -1,7 +1,5 @@
 """The examples of redis.md, durability.md and retention.md work, and a killed Redis loses what redis.md says."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

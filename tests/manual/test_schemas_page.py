@@ -1,7 +1,5 @@
 """The first example of docs/guides/schemas.md prints what the page shows."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -3,8 +3,6 @@
 The examples of a page run one after the other. Those of a class must use all its methods.
 """
 
-from __future__ import annotations
-
 import ast
 import inspect
 import re

@@ -1,7 +1,5 @@
 """The tutorial, docs/start.md, works as it is written."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

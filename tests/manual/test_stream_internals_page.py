@@ -1,7 +1,5 @@
 """The example of docs/internals/streams.md has the plan and the results that the page shows, with real flights."""
 
-from __future__ import annotations
-
 import re
 import zipfile
 from typing import Any

@@ -1,7 +1,5 @@
 """History is imported as the guide says, and its results reach a real PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """The examples of the pages about streams run, without a server where they can."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import runpy

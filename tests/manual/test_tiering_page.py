@@ -1,7 +1,5 @@
 """The first example of the guide to tiered storage works as it is written."""
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

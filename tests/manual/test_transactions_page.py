@@ -1,7 +1,5 @@
 """The examples of docs/guides/transactions.md run, with a real worker and a real server."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

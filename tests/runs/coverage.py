@@ -7,8 +7,6 @@ file. A probe sets one byte in a file that the process maps into memory. The sou
 A block counts as a whole, also if an exception ends it early. Scripts that are not imported, Lua and C do not count.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib.util
 import itertools

@@ -4,8 +4,6 @@ A timeout on an overloaded machine says nothing about RedBroker, but it is no pa
 load, so only timeouts are ever put down to the machine.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """The parts of which a release and a search consist. Each is one call of `make`, and has the machine alone."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Reads from /proc how much processor time a process has used together with the programs that it has started."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The variable FOLDER names the folder with the trees of the clients' suites.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import shutil

@@ -1,7 +1,5 @@
 """A plugin of pytest that varies a run: `--sample N` takes some cases of each test, and `--seed N` draws new ones."""
 
-from __future__ import annotations
-
 import shlex
 from collections import defaultdict
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ The part that has not run for the longest time comes first. The journal that say
 all clones share it.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

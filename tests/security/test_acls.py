@@ -1,7 +1,5 @@
 """The index of ACLs decides as Kafka's documentation says, and its cost does not grow with the number of ACLs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 

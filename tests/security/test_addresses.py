@@ -1,7 +1,5 @@
 """Addresses are compared by their value, and only those of this machine count as loopback."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.security.addresses import find_foreign_host, is_loopback, normalize_address

@@ -1,7 +1,5 @@
 """`ItemsByOwner` against a model that counts everything again."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """The setting `listeners`: what it means, and what an operator reads after a mistake."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

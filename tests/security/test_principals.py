@@ -1,7 +1,5 @@
 """The principal of a certificate is the name that Java gives it, changed by Kafka's mapping rules."""
 
-from __future__ import annotations
-
 import datetime
 import json
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Simulated clients that send as fast as they may use exactly their quota, on one worker and on several."""
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

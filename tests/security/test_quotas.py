@@ -1,7 +1,5 @@
 """Quotas are found in Kafka's order, and are valid for the same values as in Apache Kafka 4.4."""
 
-from __future__ import annotations
-
 from itertools import product
 
 import pytest

@@ -1,7 +1,5 @@
 """SCRAM logins, with the library `scramp` as the client."""
 
-from __future__ import annotations
-
 import base64
 from collections import Counter
 

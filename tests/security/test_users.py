@@ -1,7 +1,5 @@
 """Stored users."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

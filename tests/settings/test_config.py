@@ -1,7 +1,5 @@
 """Errors for wrong settings."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

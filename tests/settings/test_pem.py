@@ -1,7 +1,5 @@
 """Mistakes in the PEM files for connections to Redis and of voters."""
 
-from __future__ import annotations
-
 import ssl
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Some people set a password or token where the name of its file belongs. No message repeats it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

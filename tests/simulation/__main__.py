@@ -1,7 +1,5 @@
 """Runs seeds, each in a process of its own, and reports those that fail: `make simulate`."""
 
-from __future__ import annotations
-
 import argparse
 import faulthandler
 import itertools

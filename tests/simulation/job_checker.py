@@ -15,8 +15,6 @@
 | doubled-tick, no-tick | a schedule has two jobs for a time that Redis' clock showed once; or none at the end |
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from dataclasses import dataclass, field

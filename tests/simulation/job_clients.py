@@ -4,8 +4,6 @@ and an operator.
 `job_checker.py` compares what they write down.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

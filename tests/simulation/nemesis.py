@@ -1,7 +1,5 @@
 """Draws faults from the seed. Each round has one or two, and ends when they are repaired."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable

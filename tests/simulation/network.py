@@ -1,7 +1,5 @@
 """The connections between processes and Redis. As with TCP, bytes keep their order, or the connection ends."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import socket

@@ -4,8 +4,6 @@ So a process dies or pauses as a real one does: its loop is not run, and no `fin
 queues of asyncio's loop.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import math

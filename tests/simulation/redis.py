@@ -4,8 +4,6 @@ The data and the scripts are those of `app.test()`. This file adds what faults n
 memory, and the cache of scripts. `test_redis.py` compares these with a real server.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pickle

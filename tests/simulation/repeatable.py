@@ -3,8 +3,6 @@
 The hashes of texts are fixed before Python starts, by PYTHONHASHSEED.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

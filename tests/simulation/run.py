@@ -13,8 +13,6 @@ Besides those of the checkers, it finds these anomalies:
 | unhandled-error | the event loop has reported an exception that no code has handled |
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

@@ -1,7 +1,5 @@
 """The faults of a service: those of all clients, deploys, and masters without a replica that return with less data."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from random import Random

@@ -9,8 +9,6 @@
 In a cluster, the seed decides where the retries, the outputs and the queue of the service are.
 """
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 from random import Random

@@ -1,7 +1,5 @@
 """The checker of job functions finds each of its anomalies, and none in a right history."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

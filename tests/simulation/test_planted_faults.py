@@ -1,7 +1,5 @@
 """The simulation finds faults that are planted in a copy of the engine and the SDK, one at a time."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

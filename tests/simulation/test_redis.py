@@ -1,7 +1,5 @@
 """What the simulated Redis adds to that of `app.test()` is as on a real server."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Fixed seeds find no anomaly, and each repeats its run exactly."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

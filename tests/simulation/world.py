@@ -1,7 +1,5 @@
 """All parts of one run: Redis, the clients in their processes, and the history that they write."""
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import logging

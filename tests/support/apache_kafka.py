@@ -1,7 +1,5 @@
 """A server of Apache Kafka with the listeners and users of secure_servers.py."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -5,8 +5,6 @@ attempts. It also runs a job of the queue `mails` every 20 ms. Every tenth job b
 key prefix of workers, so that they report it. The first line of the output is the address of the metrics.
 """
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

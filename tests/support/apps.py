@@ -1,7 +1,5 @@
 """What is behind the public names of an app."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:

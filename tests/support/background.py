@@ -1,7 +1,5 @@
 """Runs a loop of the product beside a test."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 

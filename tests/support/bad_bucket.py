@@ -10,8 +10,6 @@
 It forwards requests unchanged, because the server checks the signature of the headers, `Host` included.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -7,8 +7,6 @@ alice = authority.issue("alice")  # the principal is User:CN=alice,OU=clients,O=
 The file names come from the first argument. A second call with the same name replaces the files.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """A git repository in which `make` only writes down its calls, for the tests of the programs in tests/runs."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Child processes for tests of `own_process`, and what /proc shows of them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

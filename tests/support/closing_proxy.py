@@ -1,7 +1,5 @@
 """A TCP proxy that can close all its connections and be away for a while, as one does that restarts."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import threading

@@ -1,7 +1,5 @@
 """Several servers: a cluster, a Sentinel with a master and its replica, and a server with TLS."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 from collections.abc import Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Runs `redbroker` commands in the process of the test, which is fast, and captures their output."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """A running console: `with running_console(url) as site: site.get("/topics")`."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """A real Kubernetes control plane on 127.0.0.1. It admits objects and creates pods, but has no node that runs them."""
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

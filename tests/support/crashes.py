@@ -1,7 +1,5 @@
 """Stores the reports that crashed and stopped processes leave, with times in the past."""
 
-from __future__ import annotations
-
 import secrets
 
 from redbroker.engine import Engine

@@ -4,8 +4,6 @@ It sees the keys of each call, and in memory also each command of a script. On r
 (`service.py`) rejects the commands. `tests/test_house.py` finds computed keys in scripts that no test runs there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Any

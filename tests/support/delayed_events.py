@@ -1,7 +1,5 @@
 """Sends delayed events through an engine, and reads those that have arrived."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Iterable

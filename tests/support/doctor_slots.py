@@ -1,7 +1,5 @@
 """Fills the slots of a cluster, asks `redbroker doctor` about them, and pastes its commands into a shell."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Opens an engine, on a server or in memory, and reads what it has stored."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager

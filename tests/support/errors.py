@@ -1,7 +1,5 @@
 """Checks the code of a `KafkaError`, which the engine raises for a request, and returns for a partition."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Failures of a server that last for one block."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Asks promtool which of the shipped alerts fire if the state of one scrape lasts."""
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

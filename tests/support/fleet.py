@@ -1,7 +1,5 @@
 """Processes of services on a real cluster without workers, and what its servers receive from them."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 It prints a line when it has started, and stops cleanly when its standard input ends. Earlier releases run it, too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

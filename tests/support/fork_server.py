@@ -1,7 +1,5 @@
 """Imports RedBroker once, and runs a program in a fork for each request of tests/support/warm_python.py."""
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import gc

@@ -1,7 +1,5 @@
 """Holds the calls of a function, to show that something else does not wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

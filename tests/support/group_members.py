@@ -15,8 +15,6 @@ It commits synchronously after each batch. Only the app commits in the backgroun
 the member leave the group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json
@@ -69,7 +67,7 @@ class Member:
             try:
                 message = json.loads(line)
                 at = message["at"]
-            except (ValueError, TypeError, KeyError):
+            except ValueError, TypeError, KeyError:
                 self._last_words = [*self._last_words[-30:], line]
                 continue
             if "record" in message:

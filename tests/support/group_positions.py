@@ -1,7 +1,5 @@
 """Commits that say which later records are done: in their metadata, or in a journal."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Literal
 

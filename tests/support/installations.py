@@ -1,7 +1,5 @@
 """Puts the series of a test for promtool into several installations that share a Prometheus."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

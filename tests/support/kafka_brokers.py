@@ -1,7 +1,5 @@
 """A cluster of Apache Kafka without logins, whose brokers tests can kill, stop and start again."""
 
-from __future__ import annotations
-
 import contextlib
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Apache Kafka from Maven: its classes, and how to run them."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import hashlib

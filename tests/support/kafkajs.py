@@ -1,7 +1,5 @@
 """kafkajs, installed with npm on first use."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 

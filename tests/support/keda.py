@@ -4,8 +4,6 @@ They were recorded from the scaler of August 2026 (sarama 1.60.1), with the trig
 three partitions. It sends ListOffsets to the leader of each partition, but any worker serves all of them.
 """
 
-from __future__ import annotations
-
 import socket
 import ssl
 import struct

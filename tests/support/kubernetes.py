@@ -4,8 +4,6 @@ Each container has its own command and environment. Only addresses and folders a
 so a port of a pod is another one here.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -7,8 +7,6 @@ before = update(server)                    # the same for everything in Redis
 assert not lost_in(server, before)
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Finds what an object still holds, by following all references from it."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import logging

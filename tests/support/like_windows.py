@@ -6,8 +6,6 @@
 It removes modules, functions, signals and methods of the event loop. Paths, files and sockets remain those of Unix.
 """
 
-from __future__ import annotations
-
 # These choose their own ways by the platform, so they are imported before anything is removed.
 import asyncio
 import functools

@@ -1,7 +1,5 @@
 """A program that reads one command per line, and writes one response per line."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

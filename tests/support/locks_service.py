@@ -1,7 +1,5 @@
 """A service whose jobs note their start, and never end: `python locks_service.py URL FILE LOCK [FLAG]`."""
 
-from __future__ import annotations
-
 import logging
 import os
 import signal

@@ -1,7 +1,5 @@
 """Transactions at one partition of a log, without a coordinator; and what consumers with read_committed return."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Sequence
 from typing import Any

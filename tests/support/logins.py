@@ -1,7 +1,5 @@
 """A worker with a listener that requires a login, and raw clients that log in to it."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import hashlib

@@ -1,7 +1,5 @@
 """Members of classic groups for tests."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterable

@@ -4,8 +4,6 @@ member = await joined(worker, "group")
 first, second = await all_joined([worker, worker], "group")
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """One address that leads to another server after a failover, as that of a managed Redis does."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

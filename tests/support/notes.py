@@ -1,7 +1,5 @@
 """What commands and apps have noted for the audit log of a worker."""
 
-from __future__ import annotations
-
 import orjson
 
 from tests.support.servers import Server

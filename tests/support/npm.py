@@ -1,7 +1,5 @@
 """Packages of npm, installed on first use."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Runs the same test code with synchronous and async engines of SQLAlchemy, and programs with Django."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import textwrap

@@ -3,8 +3,6 @@
 python -m tests.support.outbox_service STORAGE DATABASE sqlalchemy|django STEP SIGNAL FIRST COUNT
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

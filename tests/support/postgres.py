@@ -1,7 +1,5 @@
 """A real PostgreSQL on 127.0.0.1, and a PgBouncer before it. They refuse root, so root runs them as another user."""
 
-from __future__ import annotations
-
 import contextlib
 import glob
 import os

@@ -5,8 +5,6 @@ the kernel sends SIGHUP and SIGCONT to all of them. A group is no orphan while a
 of the session. Servers stay in the group, so that a signal to it still ends them.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs Python code in a process of its own."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Sequence

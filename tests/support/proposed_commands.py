@@ -1,7 +1,5 @@
 """Finds the `redbroker` commands in the messages of the source code and in the templates of the console."""
 
-from __future__ import annotations
-
 import ast
 import html
 import re

@@ -1,7 +1,5 @@
 """Runs strict pyright for `make check`, over `PROGRAMS` and the examples that pyproject.toml lists for mypy."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

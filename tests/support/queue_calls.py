@@ -1,7 +1,5 @@
 """A team with a prefix and a queue, which sends CallQueues, LockJobs and WaitForResult."""
 
-from __future__ import annotations
-
 import base64
 from typing import Any
 

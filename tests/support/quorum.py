@@ -1,7 +1,5 @@
 """Shards of several copies, and the voters that select their masters: `a_quorum()`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -9,8 +9,6 @@
     SILENT   returns no response
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

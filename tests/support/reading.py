@@ -1,7 +1,5 @@
 """What tests of the SDK's consumers share: a topic with records, and a reader."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

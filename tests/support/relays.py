@@ -1,7 +1,5 @@
 """Apps whose relays a test watches: which statements they run, and which events they have stored."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The engines that `through.py` gives to the tests of the SDK."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@
 @quick_examples(20)
 """
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """A client that acts as a replica, like migration tools: it reads the replication stream and acknowledges it."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

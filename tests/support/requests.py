@@ -1,7 +1,5 @@
 """Builds a request of any API from its field table, and finds the errors in any response."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The topics and commits of handlers with `Retry()` and `dlq=` that have never failed."""
 
-from __future__ import annotations
-
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from tests.engine.shares.members import put

@@ -1,7 +1,5 @@
 """A group with retry topics, beside topics whose names only look like retry topics."""
 
-from __future__ import annotations
-
 from redbroker import Admin, Connection, Producer
 from redbroker.engine.groups.offsets import Commit
 

@@ -1,7 +1,5 @@
 """A proxy before a Redis, as managed services have. It can reject or change commands, and counts round trips."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """A real S3 server for tests: SeaweedFS, on 127.0.0.1. It starts in about a second."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import itertools
@@ -124,7 +122,7 @@ class S3Server:
             try:
                 store.put("started", b"1")
                 return
-            except (BaseError, FileNotFoundError):
+            except BaseError, FileNotFoundError:
                 if self._process.poll() is not None or time.monotonic() > deadline:
                     log = (self.folder / "log").read_text()[-2000:]
                     raise RuntimeError(f"the S3 server did not start:\n{log}") from None

@@ -4,8 +4,6 @@ It answers as Karapace does: see `tests/kafka_clients/schemas`.
 It also has GUIDs and contexts, as in Confluent's manual.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

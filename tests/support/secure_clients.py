@@ -3,8 +3,6 @@
 All clients get the same `Login`. The result is an empty string, or what the client reports if it cannot do its work.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -6,8 +6,6 @@ Both have these listeners:
     sasl_plaintext, sasl_ssl    a login with PLAIN, SCRAM-SHA-256, SCRAM-SHA-512 or OAUTHBEARER
 """
 
-from __future__ import annotations
-
 import json
 import ssl
 import urllib.request

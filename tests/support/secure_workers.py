@@ -1,7 +1,5 @@
 """Workers with TLS, logins and ACLs: `secure_workers`. secure_servers.py describes their listeners and users."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """A master with two replicas and three Sentinels, as people run them. All keep their role in a configuration file."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 

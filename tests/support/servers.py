@@ -4,8 +4,6 @@
 `cont` and `restart`. Its functions are synchronous. `command` opens a new connection each time.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools
@@ -123,7 +121,7 @@ class Server:
             try:
                 if self.command("PING") == b"PONG":
                     return
-            except (OSError, hiredis.ReplyError):
+            except OSError, hiredis.ReplyError:
                 pass
             if (self.process is not None and self.process.poll() is not None) or time.monotonic() > deadline:
                 log = (self.directory / "log").read_text() if (self.directory / "log").exists() else "(no log)"

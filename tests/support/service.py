@@ -12,8 +12,6 @@ The sources are the pages below redis.io/docs/latest/operate/rs/references/compa
 connections stay open is an assumption: it is the harder case. The proxy has a thread of its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

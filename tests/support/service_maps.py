@@ -1,7 +1,5 @@
 """Reports about services, for the tests of what shows them: a shop of 3 services, and a company of 30."""
 
-from __future__ import annotations
-
 import random
 import time
 from typing import Any

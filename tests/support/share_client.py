@@ -1,7 +1,5 @@
 """Apache Kafka's share consumers and admin client, in a process of their own."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A stream application with joins, windows and an internal topic, whose numbers are known beforehand."""
 
-from __future__ import annotations
-
 from redbroker import Connection, Producer, RedBroker, tumbling
 from tests.support.streams import until_settled
 

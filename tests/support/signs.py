@@ -1,7 +1,5 @@
 """Waits for a sign that the product had its chance to act. After a mere sleep, a busy machine may have done nothing."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

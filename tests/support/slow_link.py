@@ -1,7 +1,5 @@
 """A connection to Redis with little bandwidth."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """A storage with random delays, so that rare orders of events become likely."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable

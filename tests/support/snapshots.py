@@ -1,7 +1,5 @@
 """Lets the server of a test with `virtual_time` return from a snapshot: all of it, or one master of a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

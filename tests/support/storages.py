@@ -1,7 +1,5 @@
 """Opens a storage, and runs a script whose effects a test can count."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

@@ -3,8 +3,6 @@
 `python -m tests.support.stream_process URL` runs it until SIGTERM. `a_process` can run other modules, too.
 """
 
-from __future__ import annotations
-
 import contextlib
 import signal
 import subprocess

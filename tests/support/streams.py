@@ -1,7 +1,5 @@
 """Helpers for tests of streams."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

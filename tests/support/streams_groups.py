@@ -1,7 +1,5 @@
 """Fields of StreamsGroupHeartbeat requests."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.broker.api.streams_group_heartbeat import API

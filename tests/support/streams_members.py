@@ -3,8 +3,6 @@
 Their topology reads `orders`, and has a store with the changelog `GROUP-log`.
 """
 
-from __future__ import annotations
-
 from redbroker.engine import Engine
 from redbroker.engine.groups.offsets import Commit
 from redbroker.engine.rules.streams_groups.assignor import Tasks

@@ -1,7 +1,5 @@
 """A fast strategy of Hypothesis for sets: one choice for a set, where `st.frozensets` makes several for each item."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TypeVar
 

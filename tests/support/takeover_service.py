@@ -1,7 +1,5 @@
 """A service with default options that notes what it begins, in a file: `python takeover_service.py URL FILE`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

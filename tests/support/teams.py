@@ -1,7 +1,5 @@
 """A cluster for several teams, and the commands of its users."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass

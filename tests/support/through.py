@@ -7,8 +7,6 @@ engine of this worker. With `kafka`, all connect to one Apache Kafka, which is e
 `through.toml` lists the tests that cannot run so, with the reasons.
 """
 
-from __future__ import annotations
-
 import tomllib
 from collections.abc import Iterator
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """An engine like that of a worker with a bucket, whose steps a test runs itself."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from pathlib import Path

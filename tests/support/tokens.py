@@ -6,8 +6,6 @@ with Issuer() as issuer:
     issuer.token_url(user="alice", lifetime_s=5)                # POST returns {"access_token": …}, as OAuth 2 requires
 """
 
-from __future__ import annotations
-
 import json
 import threading
 import time

@@ -4,8 +4,6 @@ A test has the marker `needs("kcat")`, or calls `need("kcat")`. Without the prog
 the run says what to install. With REQUIRE_TOOLS=1, it fails.
 """
 
-from __future__ import annotations
-
 import collections
 import os
 import re

@@ -3,8 +3,6 @@
 Each prints one line of JSON for each thing that it has done. The senders end at the end of their input.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Runs the programs of `traffic.py` and a worker, and checks that they have lost and doubled nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

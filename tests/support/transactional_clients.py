@@ -4,8 +4,6 @@ Each client has a producer and, after `subscribe`, a consumer of a group. Both a
 errors: `Failed.name` is the class, type or code that the client reports.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """A transactional producer that uses the engine directly, and a way to lose its writes."""
 
-from __future__ import annotations
-
 from redbroker.base.backoff import Backoff
 from redbroker.base.errors import KafkaError, value_or_raise
 from redbroker.client.connection import Connection

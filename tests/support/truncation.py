@@ -1,7 +1,5 @@
 """Truncates a log in one step, as if a replica that was behind had become the master."""
 
-from __future__ import annotations
-
 from redbroker.base.types import TopicPartition
 from redbroker.engine.keys import PartitionKeys
 from redbroker.engine.storage import Storage

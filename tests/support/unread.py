@@ -1,7 +1,5 @@
 """Records of a given age, and groups that have not read them."""
 
-from __future__ import annotations
-
 import time
 
 from redbroker.base.errors import value_or_raise

@@ -1,7 +1,5 @@
 """Makes the connection of an engine to Redis unreliable: replies are late or lost, and scripts arrive twice."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

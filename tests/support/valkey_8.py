@@ -1,7 +1,5 @@
 """Valkey 8.1 from the packages of Debian 13. They are only unpacked, so this needs no root and changes no system."""
 
-from __future__ import annotations
-
 import subprocess
 import tempfile
 from pathlib import Path

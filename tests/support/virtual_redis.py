@@ -4,8 +4,6 @@ Such a test sleeps through sessions, locks and retries in no time, and a busy ma
 and apps that it opens share the server. It cannot use sockets, threads or processes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

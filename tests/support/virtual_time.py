@@ -6,8 +6,6 @@ In the thread of such a loop, the functions of `time` return its clock. So the c
 not wait for a socket, a thread or a process, because the clock does not: use the engine in memory.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

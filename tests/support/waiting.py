@@ -1,7 +1,5 @@
 """Waits for a condition that no event reports, for example in another process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """A service whose keys wait for a fix."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container, Iterable
 from typing import Any

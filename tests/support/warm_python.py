@@ -8,8 +8,6 @@ Forks have imported more than the program does, and share their hash seed. A tes
 program takes the fixture `new_python`.
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import inspect

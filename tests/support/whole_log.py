@@ -1,7 +1,5 @@
 """Reads all records of some topics with confluent-kafka, to compare two clusters."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Mapping

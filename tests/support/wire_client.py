@@ -1,7 +1,5 @@
 """A client that sends single requests of any API, in any version, to any Kafka server."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import ssl

@@ -4,8 +4,6 @@ worker = DirectWorker(engine, settings)
 response = await worker.send(produce.API, 9, acks=-1, topic_data=[…])
 """
 
-from __future__ import annotations
-
 import itertools
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Workers in their own processes: `WorkerProcess` for one, `running_workers` for several."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

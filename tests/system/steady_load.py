@@ -1,7 +1,5 @@
 """Real clients that send and read numbered records, with a fault in the middle."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """A system passes to voters and back. In each phase, a master is killed while old and new clients write."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable

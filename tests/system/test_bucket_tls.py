@@ -1,7 +1,5 @@
 """A bucket behind TLS: which certificates are trusted, and what the errors of a connection say."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import ssl

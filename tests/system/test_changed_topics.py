@@ -1,7 +1,5 @@
 """The topics of a running service are deleted, or get other configs."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A storage leaves no connection open. If warnings are errors, uvloop would wait for it for ever when it closes."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Workers and apps follow the rules of the cluster while they run, whatever their own settings are."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The images of the compose files: one service builds each, and none is pulled from a registry."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

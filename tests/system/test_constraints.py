@@ -1,7 +1,5 @@
 """`make` installs the tested version of each library, so that a new release of one breaks nothing."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

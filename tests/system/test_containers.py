@@ -1,7 +1,5 @@
 """The Dockerfile and the compose files: valid against their schemas, and their commands run."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

@@ -1,7 +1,5 @@
 """The coordinator of a group is killed under load: its members continue with another worker, without a rebalance."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The core needs no feature: a copy of the package without `redbroker/features` runs a service and a worker."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

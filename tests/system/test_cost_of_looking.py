@@ -1,7 +1,5 @@
 """Commands and pages load no jobs that they do not show. The measure is what Redis says that it has sent."""
 
-from __future__ import annotations
-
 import base64
 import os
 from collections.abc import Callable

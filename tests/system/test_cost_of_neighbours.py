@@ -1,7 +1,5 @@
 """What other services add to the cost of looking at one group, topic or queue, in commands that Redis receives."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """`make coverage` counts what has run, also in a process that is killed, and names the other lines."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A producer dies in a transaction, and its coordinator with it: consumers continue soon after the time-out."""
 
-from __future__ import annotations
-
 import time
 
 from confluent_kafka import Consumer, Producer

@@ -1,7 +1,5 @@
 """Running apps declare their types, and the report says which of them count."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

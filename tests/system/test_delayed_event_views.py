@@ -1,7 +1,5 @@
 """Commands, the console and the list of problems show the events that wait for their time."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """Delayed jobs start at their time and once, although the Redis master that stores them is killed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import UTC, datetime, timedelta

@@ -1,7 +1,5 @@
 """Deleting needs its permission, and a command that lacks one permission changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import enum
 from collections.abc import Iterator

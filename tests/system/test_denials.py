@@ -1,7 +1,5 @@
 """A service with the permissions of docs/guides/teams.md causes no denied requests once it runs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

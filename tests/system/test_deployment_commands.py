@@ -1,7 +1,5 @@
 """The manual's commands for Kubernetes and Docker Compose name what exists, in each setup that it offers."""
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """`redbroker dlq retry` reaches only the group that failed, and the commands that propose it work as printed."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A user with drawn permissions tries each action on queues. Redis must only change as these permissions allow."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from random import Random

@@ -5,8 +5,6 @@ The only exceptions are records with a dead letter that stays open and says why.
 The record `r1` has a value such as `r1a r1b`. So each key and each value begins with the name of its record.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from datetime import UTC, datetime

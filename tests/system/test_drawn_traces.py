@@ -1,7 +1,5 @@
 """A trace says what the handlers really did: with drawn services, failures, stops, renames and repairs."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """`make test-earlier-releases` passes only if the code of a release has run, and with today's package."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Failovers of Sentinel and Redis Cluster with three copies: how long clients pause, and what can be lost."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The clients of fault runs do not themselves cause what the checker forbids."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing

@@ -1,7 +1,5 @@
 """A short fault run with every kind of fault and real clients: no acknowledged record is lost."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 The tests query the servers through unix sockets, which a partition does not affect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

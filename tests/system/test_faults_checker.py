@@ -1,7 +1,5 @@
 """The checker of the fault runs: it finds each anomaly in a small history, and none in correct histories."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

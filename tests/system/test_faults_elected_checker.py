@@ -1,7 +1,5 @@
 """The checker for faults of the elected process finds each anomaly in a history that was made for it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.system.faults.elected.checker import COMPACTED, DELAYED, DUTIES, EXPIRING, Checker, Op

@@ -1,7 +1,5 @@
 """The two rules for the list of problems find each anomaly, and accept its twin."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

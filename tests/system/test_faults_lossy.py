@@ -3,8 +3,6 @@
 They are the part `lossy` of `make release`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

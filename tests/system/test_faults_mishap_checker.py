@@ -1,7 +1,5 @@
 """The checker of mishaps finds each anomaly in a run that was made for it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The checker of a service's promise rejects wrong histories, and a report or a loss excuses only what it is about."""
 
-from __future__ import annotations
-
 from dataclasses import asdict, fields
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The checker of the fault runs finds each anomaly of share groups and delayed records."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The member with the SDK records until when it has locked a job, for the checker of the fault runs."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

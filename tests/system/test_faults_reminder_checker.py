@@ -1,7 +1,5 @@
 """The checker of the fault runs finds each delayed event that is lost, doubled, early, or of an aborted transaction."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The report of a fault run."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of the fault harness: a system that loses data is always reported, and the correct one is not."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

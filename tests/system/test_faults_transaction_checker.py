@@ -1,7 +1,5 @@
 """The checker of the fault runs finds each anomaly that only transactions can have."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ The referee is the file in which the processes note what they begin (`tests/supp
 limit has another one behind it, which would start if its permit ended.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

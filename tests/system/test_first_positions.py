@@ -1,7 +1,5 @@
 """With `latest` and `by_duration`, each existing record is handled, or the log says that it is skipped."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """A run of these tests hides nothing: it names each failure, each second try, and each tool that is missing."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.programs import ROOT

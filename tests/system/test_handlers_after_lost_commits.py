@@ -1,7 +1,5 @@
 """A process with `exactly_once` reports its lost commits, also if it will not handle their partition again."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A handler commits where `auto_offset_reset` has put it, once the records before that position are done."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

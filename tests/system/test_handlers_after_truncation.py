@@ -1,7 +1,5 @@
 """After a log has lost its end, each record that is in the log has its effect: once, with `exactly_once`."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

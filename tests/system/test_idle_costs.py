@@ -3,8 +3,6 @@
 `make bench ARGS="--only fleet"` has the exact figures.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 

@@ -3,8 +3,6 @@
 An import blocks the event loop. With a slow disk, the timeout would end, and its error would blame a healthy server.
 """
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import urllib.request

@@ -1,7 +1,5 @@
 """In each incident, a person gets one notification in time, and the dashboards and the console show the cause."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor

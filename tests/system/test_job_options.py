@@ -1,7 +1,5 @@
 """Each pair of job options keeps the promises of the guides, also during deploys and repairs: see `job_options/`."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

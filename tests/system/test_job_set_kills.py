@@ -1,7 +1,5 @@
 """A job set finishes once, although its creator, its services and a real Redis are killed."""
 
-from __future__ import annotations
-
 import contextlib
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """After Redis has returned from a snapshot, each job that it has runs to its end."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

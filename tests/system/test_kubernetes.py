@@ -1,7 +1,5 @@
 """The containers of deploy/kubernetes run as processes of this machine, with their commands and variables."""
 
-from __future__ import annotations
-
 import re
 import ssl
 import subprocess

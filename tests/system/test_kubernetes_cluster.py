@@ -3,8 +3,6 @@
 Each namespace enforces the pod security standard "restricted", and has a ResourceQuota.
 """
 
-from __future__ import annotations
-
 import base64
 import itertools
 import re

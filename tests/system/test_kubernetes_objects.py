@@ -1,7 +1,5 @@
 """What Kustomize builds from deploy/kubernetes: Kubernetes accepts it, also as an update of the single files."""
 
-from __future__ import annotations
-
 import functools
 import json
 from typing import Any

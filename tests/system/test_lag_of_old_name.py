@@ -1,7 +1,5 @@
 """After a rename, only the new name can fall behind."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import Connection, RedBroker

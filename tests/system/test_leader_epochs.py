@@ -4,8 +4,6 @@ Clients ignore metadata with an older leader epoch than they know, including the
 reach the master returns the last epoch it knows. That may be older than another worker's, or -1 if it knows none.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

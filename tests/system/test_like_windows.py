@@ -1,7 +1,5 @@
 """Without the modules, functions and signals of Unix, a service works, and what needs them says so."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

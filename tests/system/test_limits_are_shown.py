@@ -1,7 +1,5 @@
 """Commands, the console, metrics and `health()` show that a limit is what jobs wait for, and call it no failure."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

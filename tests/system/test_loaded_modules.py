@@ -1,7 +1,5 @@
 """A program loads only the parts that it declares, and has all of them after its start."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A process reports each loss of its own writes once, concludes nothing from other losses, and idles cheaply."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

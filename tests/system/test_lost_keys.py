@@ -1,7 +1,5 @@
 """Redis has lost a key, for example by eviction: missing records and topics cause errors."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

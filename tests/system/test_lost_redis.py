@@ -1,7 +1,5 @@
 """Redis is killed and its data deleted. One command restores it from the bucket, and Kafka clients continue."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Jobs with `result=` that run at the same time share their calls to Redis, but not their outcomes."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A team whose services connect directly to Redis follows the guide, and gets the metrics of topics and groups."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import shlex

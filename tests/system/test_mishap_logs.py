@@ -1,7 +1,5 @@
 """What a service says in ordinary mishaps is true and short. The referee: each test knows what has happened."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

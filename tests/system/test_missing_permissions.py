@@ -1,7 +1,5 @@
 """A repair that lacks one permission names it, and does not say that there is nothing to repair."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

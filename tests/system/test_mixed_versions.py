@@ -1,7 +1,5 @@
 """Workers of two versions on the same Redis: each runs its own scripts and keeps what the other one has added."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A failover behind the one address of a managed Redis: open connections lead to the old master, new ones do not."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter

@@ -1,7 +1,5 @@
 """A timeout says how busy the machine was. Only timeouts are put down to the machine, and they are no pass."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

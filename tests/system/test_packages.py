@@ -3,8 +3,6 @@
 `make test-sdk-install` really installs it.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """After an unexpected error, periodic work goes on, unless its runner or worker must stop."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from pathlib import Path

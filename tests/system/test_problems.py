@@ -1,7 +1,5 @@
 """For each row of `problems/table.py`, the headline, the map, the commands, the metric and the alerts agree."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

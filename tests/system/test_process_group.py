@@ -1,7 +1,5 @@
 """The end of the shell that has started the tests continues no paused server."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

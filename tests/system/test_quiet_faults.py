@@ -1,7 +1,5 @@
 """A failed operation raises its error to its caller only: asyncio reports no exception that was never retrieved."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Compares consecutive releases of a public package of events, in both directions. They are downloaded from PyPI."""
 
-from __future__ import annotations
-
 import importlib
 import subprocess
 import sys

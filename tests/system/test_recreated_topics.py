@@ -1,7 +1,5 @@
 """A topic is deleted and created again while clients run: they continue with the new topic and skip no record."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Workers and apps run with the permissions that `redbroker doctor --redis-acl` prints: `ACL LOG` stays empty."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

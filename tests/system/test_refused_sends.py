@@ -1,7 +1,5 @@
 """While a real Redis is full, the time limit of an app holds for the sends of its functions, and no work is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

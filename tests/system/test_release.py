@@ -1,7 +1,5 @@
 """`make release` passes only if each part has run whole, and has passed, on one commit."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """What the replacement of a pod writes to Redis, if its handlers share a group, and if each has its own."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

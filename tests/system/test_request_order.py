@@ -1,7 +1,5 @@
 """A request sees the changes of earlier requests on its connection, even without waiting for the responses."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator
 from typing import Any

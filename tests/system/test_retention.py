@@ -1,7 +1,5 @@
 """Compaction and retention by real workers, which are killed, paused and failed over meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

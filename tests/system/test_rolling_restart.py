@@ -1,7 +1,5 @@
 """Workers are restarted one after another under load: no client reports an error."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The budgets of round trips to Redis and to a worker. A proxy counts them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

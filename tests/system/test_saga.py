@@ -1,7 +1,5 @@
 """Whatever fails, each order of the saga ends as paid or cancelled, and none that was paid in time is cancelled."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from pathlib import Path

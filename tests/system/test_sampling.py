@@ -1,7 +1,5 @@
 """A sample has each value of each argument, and `--seed` gives the long cases new seeds."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import shlex

@@ -5,8 +5,6 @@ event loop, a Redis that hangs, cancelled tasks. For a master that is killed dur
 tests/client/producer/test_producer.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """`make search-faults` runs the part that has waited longest, with a new seed, and says how to repeat a failure."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

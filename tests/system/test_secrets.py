@@ -1,7 +1,5 @@
 """No output contains a password of Redis, or four of its characters: worker, commands, metrics, Kafka responses."""
 
-from __future__ import annotations
-
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path

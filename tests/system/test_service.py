@@ -1,7 +1,5 @@
 """The whole product behind the model of Redis Cloud, which rejects undeclared keys and INFO in scripts."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

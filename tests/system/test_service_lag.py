@@ -1,7 +1,5 @@
 """The lag that a service reports follows the log, also while it reads nothing. The referee is the group's lag."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

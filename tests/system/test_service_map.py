@@ -1,7 +1,5 @@
 """The map of services, compared with systems whose wiring and rates the test knows."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

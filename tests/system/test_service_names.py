@@ -1,7 +1,5 @@
 """Commands and pages show what runs behind each member. The referee is what the test has started."""
 
-from __future__ import annotations
-
 import re
 import socket
 import subprocess

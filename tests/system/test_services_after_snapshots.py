@@ -1,7 +1,5 @@
 """Redis, or one master of a cluster, returns from a snapshot: each record has its effect, or that loss is reported."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

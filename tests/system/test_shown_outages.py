@@ -1,7 +1,5 @@
 """Commands and pages show the outages of a service. The referee is a file without which its functions fail."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """One of three Redis masters hangs: consumers still receive the records of the others."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -3,8 +3,6 @@
 The tests also run on the redis-server on the PATH, if that can move slots atomically.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

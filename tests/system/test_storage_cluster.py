@@ -4,8 +4,6 @@ At the end, a new consumer reads everything: with acks=all, every acknowledged r
 producer's order.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 

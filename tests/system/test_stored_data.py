@@ -1,7 +1,5 @@
 """What released versions have stored opens whole in this one, and everything in it continues."""
 
-from __future__ import annotations
-
 import ast
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Programs on real flights give the results of their SQL queries. The referee: `tests/features/streams/flights`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Live results equal a replay and SQL, although writers pause. The referee is in `tests/features/streams/pauses`."""
 
-from __future__ import annotations
-
 import asyncio
 from itertools import product
 

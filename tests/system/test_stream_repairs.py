@@ -1,7 +1,5 @@
 """What the trace and the previews say about the dead letters of a stream application is what a resend does."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import zlib

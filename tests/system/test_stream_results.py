@@ -1,7 +1,5 @@
 """Drawn stream applications give the results of their queries. The referee is in `tests/features/streams/results`."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

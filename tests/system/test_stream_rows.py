@@ -3,8 +3,6 @@
 Each story runs live, with deployments in between, and as a replay on a later day.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import nullcontext

@@ -3,8 +3,6 @@
 The exception is reported: outputs that arrive although their commit is lost take the place of later ones.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Each record is counted exactly once, whatever fails: connections, Redis, and processes of the app."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

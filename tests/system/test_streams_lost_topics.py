@@ -1,7 +1,5 @@
 """Topics of streams are deleted, or Redis loses everything, while the app runs."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

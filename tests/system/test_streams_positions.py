@@ -1,7 +1,5 @@
 """Where streams continue to read: after a restart, a failover that loses records, and retention."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A full topic is processed by several processes. A killed one changes no result, and memory stays bounded."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """The unit in deploy/ is valid, and its worker has time to drain."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from configparser import ConfigParser

@@ -3,8 +3,6 @@
 The referee is the file in which the processes note what they begin (`tests/support/takeover_service.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

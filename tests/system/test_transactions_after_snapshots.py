@@ -1,7 +1,5 @@
 """Redis returns from a snapshot during a transaction: it hides no later records, also if no consumer reads."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The list of problems says why an outbox, a stream or a send fails, and is empty again when that has ended."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ With min.insync.replicas=1, consumers read records that only the master has. The
 come from one that does not know the new leader epoch yet.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager

@@ -1,7 +1,5 @@
 """Two workers on one embedded Valkey, with real clients: one worker is killed or drains."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

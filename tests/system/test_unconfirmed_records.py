@@ -1,7 +1,5 @@
 """Retention and compaction must not rely on records that no replica has, because a failover may lose them."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A storage with the faults of `tests/support/unreliable.py` still keeps the contract of `Storage.run`."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """Installations with Valkey 8.1 get Valkey 9 on the same folders, and go back as docs/guides/upgrading.md says."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

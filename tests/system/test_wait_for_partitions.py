@@ -1,7 +1,5 @@
 """A member says what it waits for, on Redis and through a worker."""
 
-from __future__ import annotations
-
 import logging
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """A program that tests start as a fork behaves like a new process."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Reports and the lookups for warnings delay no start, handler or send, and still arrive."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Clients, topics and groups come and go, and the workers keep nothing of them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

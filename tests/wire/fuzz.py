@@ -5,8 +5,6 @@
 The default test run does the same for a second or two.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import struct

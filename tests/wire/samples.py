@@ -1,7 +1,5 @@
 """Creates random messages for tests: objects of any `Struct` in any version, and malformed variants of their bytes."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 from uuid import UUID

@@ -1,7 +1,5 @@
 """The codecs are compatible with aiokafka's, and reject malformed and too large data."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import random

@@ -1,7 +1,5 @@
 """Subscriptions and assignments of real clients can be decoded. Other bytes raise `MalformedMessage`."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Request and response headers."""
 
-from __future__ import annotations
-
 import contextlib
 
 import pytest

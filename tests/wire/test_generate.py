@@ -1,7 +1,5 @@
 """The generated codecs support every feature of the tables, and reject malformed bytes."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import tracemalloc

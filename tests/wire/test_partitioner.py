@@ -1,7 +1,5 @@
 """Keys get the same partition as in Kafka's clients."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.wire.partitioner import choose_partition, murmur2

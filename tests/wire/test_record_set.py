@@ -1,7 +1,5 @@
 """Records can be encoded and decoded, and malformed ones raise CORRUPT_MESSAGE."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The compiled decoder returns the same as the one in Python, and has no errors that are typical for C."""
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import gc

@@ -1,7 +1,5 @@
 """Record batches are checked and changed as in Kafka, and compatible with aiokafka and kafka-python."""
 
-from __future__ import annotations
-
 import os
 import random
 import struct

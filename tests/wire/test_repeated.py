@@ -1,7 +1,5 @@
 """The compiled loops accept only what the long way stores unchanged, and do the same as the loops in Python."""
 
-from __future__ import annotations
-
 import runpy
 import struct
 import time

@@ -3,8 +3,6 @@
 An API that is added to the registry needs no change here.
 """
 
-from __future__ import annotations
-
 import contextlib
 import dataclasses
 import datetime
@@ -141,7 +139,7 @@ def test_kio_reads_the_same_values(api: Any, side: str, count: int) -> None:
         try:
             load_schema = kio_index.load_request_schema if side == "request" else kio_index.load_response_schema
             entity = load_schema(api.key, version)
-        except (kio_index.UnknownEntity, kio_index.UnknownAPIKey):
+        except kio_index.UnknownEntity, kio_index.UnknownAPIKey:
             continue
         known += 1
         flexible = version >= api.flexible

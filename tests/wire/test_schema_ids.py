@@ -1,7 +1,5 @@
 """The id of a schema can be in a header. It is not passed on with a value that was decoded."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

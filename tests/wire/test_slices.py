@@ -1,7 +1,5 @@
 """Slices find the same records as `iter_records`, and the smaller batch is valid."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Tables of messages are parsed, and wrong lines raise ValueError."""
 
-from __future__ import annotations
-
 from uuid import UUID
 
 import pytest

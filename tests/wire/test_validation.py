@@ -1,7 +1,5 @@
 """Wrong batches from producers are rejected or corrected, with the same errors as in Kafka."""
 
-from __future__ import annotations
-
 import os
 import random
 import struct

@@ -1,7 +1,5 @@
 """The weights of rendezvous hashing are the same in C and in Python."""
 
-from __future__ import annotations
-
 from array import array
 
 import pytest

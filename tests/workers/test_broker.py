@@ -1,7 +1,5 @@
 """Containers of earlier versions start a worker as a Python module."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The health check of the container finds the worker from its environment."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -4,8 +4,6 @@
 line of its input, such as `request 32 640` (a way to ask, callers, requests), and replies with the median in ms.
 """
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import sys

@@ -1,7 +1,5 @@
 """The service with FastStream on core NATS, which stores nothing. Its log lines are turned off."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

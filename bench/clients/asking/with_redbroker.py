@@ -1,7 +1,5 @@
 """The service with RedBroker. A caller uses `request`, or sends a job and waits for its result."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

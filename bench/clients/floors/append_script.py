@@ -5,8 +5,6 @@ recording, so they follow each change of the real script. Then both are replayed
 after another. The times are those of `INFO commandstats`. It needs a server of its own, over TCP.
 """
 
-from __future__ import annotations
-
 import ast
 import re
 import socket

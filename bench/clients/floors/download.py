@@ -1,7 +1,5 @@
 """Downloads from the bucket what a worker loads for raw_consume.py, at the same rate, but without RedBroker."""
 
-from __future__ import annotations
-
 import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor

@@ -4,8 +4,6 @@ One process first sends a backlog, and then runs it. A job returns its number. A
 run, send and run `CONCURRENCY` jobs at once, and log nothing for a job. Other settings are their defaults.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

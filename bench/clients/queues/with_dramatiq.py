@@ -1,7 +1,5 @@
 """The jobs with Dramatiq. Its worker has threads. Its `send` blocks, so it always sends one job after another."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The jobs with a job function of RedBroker."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from bench.clients import run

@@ -1,7 +1,5 @@
 """The jobs with SAQ. It keeps each result, unless the job has `ttl=-1`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The jobs with Taskiq, on a stream: its other brokers for Redis lose the jobs of a worker that is killed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """What a service with ten handlers, two queues and a stream costs while no record arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """The rate of a running `bench.shop` on a backlog, in turns with a loop that has only its inserts."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import inspect

@@ -1,7 +1,5 @@
 """Web requests of `bench.shop` with `outbox.add`, in turns with requests that have a plain insert in its place."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import io

@@ -4,8 +4,6 @@
 of the service, it takes a turn for each line of its input, such as `rate async 3000`, and replies with one number.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

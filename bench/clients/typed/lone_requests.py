@@ -1,7 +1,5 @@
 """Counts the requests that the sender and the handler make for one event, up to its commit."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -4,8 +4,6 @@ In a consumer group, it handles one message after another, publishes the result,
 Its two log lines for each message are turned off.
 """
 
-from __future__ import annotations
-
 import sys
 import zlib
 

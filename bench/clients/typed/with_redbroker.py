@@ -1,7 +1,5 @@
 """The typed handlers with RedBroker, with default options."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

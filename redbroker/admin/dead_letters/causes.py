@@ -1,7 +1,5 @@
 """Reads from the cause of a dead letter whether sending it again unchanged can help."""
 
-from __future__ import annotations
-
 from redbroker.client.errors import BrokenBatchError, DeserializationError
 
 

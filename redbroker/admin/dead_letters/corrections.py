@@ -3,8 +3,6 @@
 A group without a dead-letter topic stops at a value that it cannot decode. So such a value is not sent unasked.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 A dismissed dead letter stays in its topic, and only its state changes. So a call that was killed can be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

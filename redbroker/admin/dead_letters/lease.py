@@ -1,7 +1,5 @@
 """Lets only one process at a time resend or dismiss the dead letters of a topic."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress

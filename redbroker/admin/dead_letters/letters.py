@@ -1,7 +1,5 @@
 """Finds and reads dead letters: records with the headers of `client/failure_headers.py`, or of share groups."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence

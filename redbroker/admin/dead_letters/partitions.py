@@ -1,7 +1,5 @@
 """Chooses the partition for a resent dead letter, so that it stays with the other records of its key."""
 
-from __future__ import annotations
-
 import zlib
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ The record is appended to the group's retry topic for attempt 0, such as `orders
 reads its retry topics by a pattern, also without `retry=`, and no other group reads them.
 """
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING, NamedTuple
 

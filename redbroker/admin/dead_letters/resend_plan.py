@@ -1,7 +1,5 @@
 """Counts what a resend of dead letters would do. The commands and the console display this plan."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -16,8 +16,6 @@ A job of a queue is sent with its `unique` string, unless an unfinished job has 
 are sent last, so that they find their members waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """Finds the records that wait for their next attempt in retry topics."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping

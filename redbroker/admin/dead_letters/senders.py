@@ -1,7 +1,5 @@
 """Sends dead letters, and stores which were sent: over Redis, or through the Kafka port."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 from redbroker.admin import wiring

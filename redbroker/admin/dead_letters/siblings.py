@@ -7,8 +7,6 @@ A record that is appended to its topic also reaches stream applications. So it r
 A corrected value always replaces the whole record.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence

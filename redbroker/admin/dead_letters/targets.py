@@ -6,8 +6,6 @@ sent with the permissions of the user who resends it. So that user must have cho
 The `explain_` functions are for the argument `refusal` of `resend` and `plan_resend`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 

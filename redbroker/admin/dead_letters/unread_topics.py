@@ -1,7 +1,5 @@
 """Finds targets of dead letters that are deleted, or are internal topics that their application no longer reads."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.dead_letters.reruns import PERMISSION_ERRORS

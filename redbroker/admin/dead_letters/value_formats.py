@@ -4,8 +4,6 @@ No topic declares its format, and the dead letter may be dead because its own va
 the topic count, too, and so does the error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections import Counter

@@ -3,8 +3,6 @@
 `redbroker doctor` reads the same settings as a worker, so run it with the environment of the worker.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
@@ -104,7 +102,7 @@ def check_files(settings: Settings) -> Iterable[Finding]:
         file: Path | None = getattr(settings, name)
         try:
             is_world_readable = file is not None and file.stat().st_mode & S_IROTH
-        except (OSError, ValueError):
+        except OSError, ValueError:
             continue  # a missing file stops the worker, which names it
         if is_world_readable:
             yield Finding(

@@ -1,7 +1,5 @@
 """The list of problems if no engine can open: those that a running process would show."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports import ReportRequest

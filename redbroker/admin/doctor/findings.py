@@ -1,7 +1,5 @@
 """What `redbroker doctor` finds: risks in the settings of Redis and of the workers."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Iterable, Sequence

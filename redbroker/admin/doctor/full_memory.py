@@ -1,7 +1,5 @@
 """Names what fills a Redis that is nearly full. Measuring takes a while, so scrapes and pages do without it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ pyenv compiles Python without `--enable-optimizations`. Then a worker needs up t
 distributions, container images and uv have optimised builds, although not all of them show this option.
 """
 
-from __future__ import annotations
-
 import platform
 import sysconfig
 

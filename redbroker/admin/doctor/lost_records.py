@@ -1,7 +1,5 @@
 """The records that Redis has lost, as `redbroker doctor` reports them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

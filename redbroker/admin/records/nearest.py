@@ -1,7 +1,5 @@
 """Reads the record at an offset, or the next one if a transaction marker is there."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Literal
 
 from redbroker.admin.records.payload import Payload
@@ -40,7 +38,7 @@ async def read_nearest_record(
                 if record is None and step < 0 and header.count:  # the last record of this batch is before the offset
                     record = payload.decode_at(-1)
                 return record
-        except (KafkaError, MemoryError):
+        except KafkaError, MemoryError:
             return None
         offset += step
     return None

@@ -4,8 +4,6 @@ A batch of 1 MB can contain a million records, or a single one of 100 MB. So cal
 and memory.
 """
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_left
 from dataclasses import dataclass

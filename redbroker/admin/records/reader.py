@@ -1,7 +1,5 @@
 """Reads the records of a topic, without a group."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The connection of a command to one worker. Each worker serves all requests, so another one can replace it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 

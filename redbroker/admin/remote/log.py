@@ -1,7 +1,5 @@
 """Reads the offsets and records of partitions through the Kafka port, and deletes records."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """What the SDK's admin client needs of Apache Kafka. That has no reports, and only leaders and coordinators respond."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 

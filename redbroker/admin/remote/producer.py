@@ -1,7 +1,5 @@
 """Sends the records of `redbroker produce` and `dlq resend`: each one once and in order, also if a worker stops."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

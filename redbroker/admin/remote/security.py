@@ -1,7 +1,5 @@
 """Users, ACLs and quotas, with Kafka's requests."""
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from collections.abc import Collection, Mapping

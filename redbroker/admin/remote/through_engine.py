@@ -1,7 +1,5 @@
 """The cluster of the SDK's admin client with `kafka://`. It shares an engine with producers and consumers."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """A cluster for a process with a Kafka login. The worker checks the permissions, and writes the audit log."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The topics that a user may see, and their changes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Mapping

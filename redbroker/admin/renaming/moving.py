@@ -1,7 +1,5 @@
 """Carries out a rename: copies the offsets of a group, stores the rename, and moves the waiting retries."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Checks whether a group can be renamed, and lists the offsets and waiting retries that its new name gets."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 

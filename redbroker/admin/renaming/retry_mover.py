@@ -5,8 +5,6 @@ offset after it. Each copy names the position that it came from. So after a kill
 the copies, and does not append them again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence

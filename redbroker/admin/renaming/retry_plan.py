@@ -1,7 +1,5 @@
 """Lists the waiting retries that a renamed group gets, and checks the permissions to move them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -11,8 +11,6 @@ The mark sets a copy apart from progress of the old name. So step 2 never undoes
 be repeated, by any number of processes at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

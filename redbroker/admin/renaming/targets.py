@@ -1,7 +1,5 @@
 """Chooses the retry topic that a rename moves waiting records to, by the same rule as for a record that runs again."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

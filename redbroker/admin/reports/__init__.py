@@ -10,8 +10,6 @@ Report). Both run the same function, so the output is the same.
 Commands and workers of different versions exchange reports, so their names and JSON keys must stay as they are.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

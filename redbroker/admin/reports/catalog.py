@@ -5,8 +5,6 @@ The types are imported only for the type checker, so this module does not load t
 are in their feature.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Generic, TypeVar
 

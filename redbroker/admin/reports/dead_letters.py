@@ -7,8 +7,6 @@ Retry topics are not read either. Nothing stores which topics a group has used a
 about one group looks at all other topics.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

@@ -3,8 +3,6 @@
 The versions that run count. If none runs, the one that has run last does.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple, TypedDict
 

@@ -1,7 +1,5 @@
 """Reports about the events that wait for their time. A topic that has never got one costs no call to Redis."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Sequence

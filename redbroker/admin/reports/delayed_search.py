@@ -1,7 +1,5 @@
 """Searches the events and jobs that wait beside the log for some bytes. A search of the logs cannot find them."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, TypedDict

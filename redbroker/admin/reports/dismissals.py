@@ -4,8 +4,6 @@ A dismissed problem returns when more of the same happens. One that is dismissed
 rises. If Redis loses a dismissal, the problem returns, too, so a part of `engine.activity` is safe enough for them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 

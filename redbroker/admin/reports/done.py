@@ -1,7 +1,5 @@
 """The report about the records that a group has finished after its committed offsets."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NotRequired, TypedDict
 

@@ -1,7 +1,5 @@
 """Loads which due records of a group have used up three quarters of their retention, by age or by size."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Literal, NamedTuple
 

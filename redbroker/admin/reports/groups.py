@@ -1,7 +1,5 @@
 """Reports about one group of any type: its offsets, and a snapshot of its partitions and members."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Iterable, Mapping

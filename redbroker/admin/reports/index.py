@@ -1,7 +1,5 @@
 """The function that builds each report, by the name of the report."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Reports on the requests about waiting keys: what a member has to do, and what the members have done."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, TypedDict
 
 from redbroker.admin.reports.waiting_keys import load_reports

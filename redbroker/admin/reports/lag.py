@@ -1,7 +1,5 @@
 """Reports about how far groups are behind, with one row for each group and topic."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NotRequired, TypedDict
 

@@ -4,8 +4,6 @@ The keys of partitions and stores are known, so they are measured directly. Noth
 a sample of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import Counter, defaultdict

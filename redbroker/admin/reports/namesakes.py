@@ -1,7 +1,5 @@
 """The reports about the name of a group: which other names its handler has had, and who else has this one."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.base.types import split_into_chunks

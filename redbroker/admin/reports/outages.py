@@ -1,7 +1,5 @@
 """The outages that a group or a queue waits for, as its members report them."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from typing import TYPE_CHECKING, NotRequired, TypedDict

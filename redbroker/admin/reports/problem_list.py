@@ -1,7 +1,5 @@
 """Loads the list of problems of the whole cluster, for `redbroker doctor` and the metrics."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

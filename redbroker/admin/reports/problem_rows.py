@@ -1,7 +1,5 @@
 """The JSON value of a problem, and the order of problems. The folder `problems` finds them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Literal, TypedDict, get_args
 

@@ -1,7 +1,5 @@
 """A report about how far each group has come with some records. `redbroker trace` shows it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple, NotRequired, TypedDict, TypeVar
@@ -162,7 +160,7 @@ def _parse_records(option: str) -> list[NamedRecord]:
     error = UsageError(f"the option records is a list of up to {RECORDS_MAX} [topic, partition, offset, job id]")
     try:
         records = [NamedRecord(*fields) for fields in orjson.loads(option)]
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise error from None
     has_right_types = all([type(field) for field in record] == [str, int, int, str] for record in records)
     if not has_right_types or len(records) > RECORDS_MAX:

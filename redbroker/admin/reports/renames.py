@@ -1,7 +1,5 @@
 """The report about which groups were renamed."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.engine.groups.renames import Rename

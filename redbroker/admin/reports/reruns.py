@@ -1,7 +1,5 @@
 """The report about how a record reaches one group alone: through which topic, or why there is none."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, TypedDict
 

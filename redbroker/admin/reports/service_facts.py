@@ -1,7 +1,5 @@
 """Loads what the map of services is built from: topics, groups with their living members, and reports of processes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 

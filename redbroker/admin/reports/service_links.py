@@ -1,7 +1,5 @@
 """Finds the links of the map of services: which service writes or reads which topic."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple

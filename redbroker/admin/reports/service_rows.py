@@ -1,7 +1,5 @@
 """The JSON value of the map of services."""
 
-from __future__ import annotations
-
 from typing import Literal, NotRequired, TypedDict
 
 from redbroker.admin.reports.outages import OutageRow

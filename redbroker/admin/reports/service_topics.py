@@ -1,7 +1,5 @@
 """Decides which topics the map of services shows as a part of another one."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING

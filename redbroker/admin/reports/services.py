@@ -7,8 +7,6 @@ service_links.py   finds the links between services and topics
 problems/          finds what is wrong
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal

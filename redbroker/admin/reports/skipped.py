@@ -1,7 +1,5 @@
 """Reports about the events that a group has skipped, because it had no handler for their type, or dropped."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, TypedDict
 

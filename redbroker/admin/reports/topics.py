@@ -1,7 +1,5 @@
 """Reports about one topic. All but `load_readers` raise UNKNOWN_TOPIC_OR_PARTITION if it does not exist."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NotRequired, TypedDict, final

@@ -1,7 +1,5 @@
 """Reports about transactions, and the checks for aborting one that holds up consumers."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, NamedTuple, TypedDict

@@ -1,7 +1,5 @@
 """Removes from the reports of processes the troubles and failures that a reader may not see."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.security.acls import CLUSTER_NAME

@@ -1,7 +1,5 @@
 """The keys that wait in a group, as its members report them, and the records that operators have given up."""
 
-from __future__ import annotations
-
 import itertools
 import re
 import time

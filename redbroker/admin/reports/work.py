@@ -1,7 +1,5 @@
 """Reports about whose work is in a topic, and how much of it is done. `admin/effects.py` turns this into sentences."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

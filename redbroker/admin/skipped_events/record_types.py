@@ -1,7 +1,5 @@
 """Finds the type of a stored record as the service has found it, without the service's classes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -4,8 +4,6 @@ They take the way of other reruns, through a retry topic that only this group re
 decides which copies it takes (`engine/rules/skipped_events.py`). So this can be interrupted and repeated at any time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

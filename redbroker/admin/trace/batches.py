@@ -1,7 +1,5 @@
 """Finds the matches of a trace in stored batches, and decodes as little as possible for that."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING

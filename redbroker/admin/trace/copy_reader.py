@@ -1,7 +1,5 @@
 """Reads retry topics, dead-letter topics and unread records, to find the copies of some records."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

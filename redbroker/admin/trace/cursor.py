@@ -1,7 +1,5 @@
 """Where a search has stopped, as a string. So neither a command nor the console keeps anything between two steps."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json
@@ -66,7 +64,7 @@ def decode_cursor(query: Query, string: str) -> list[PartitionCursor]:
     try:
         compressed = base64.urlsafe_b64decode(string.removeprefix(query_hash) + "==")
         rows = ROWS.validate_json(decompressor.decompress(compressed, JSON_BYTES_MAX))
-    except (ValueError, zlib.error):
+    except ValueError, zlib.error:
         raise error from None
     if not decompressor.eof:  # only then has zlib compared its checksum
         raise error

@@ -1,7 +1,5 @@
 """Finds the records of a trace that were not in a log when its search began, because they waited beside it."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple

@@ -9,8 +9,6 @@ order, a record that fails between two steps would seem to be done.
 A round is repeated if it finds dead letters whose states it lacked, or if retries were deleted during it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A handler may read a dead-letter topic, and send an alert with `headers=ctx.head
 letter of the same failure. If a group fails on the alert, its copies name the origin of that dead letter, too.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import TYPE_CHECKING

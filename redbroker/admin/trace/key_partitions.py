@@ -1,7 +1,5 @@
 """The partitions that the default partitioners of Kafka's clients choose for a key."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 

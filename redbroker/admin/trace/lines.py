@@ -1,7 +1,5 @@
 """The time line of a trace: its lines, and what became of each record in each group."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal, NamedTuple
 

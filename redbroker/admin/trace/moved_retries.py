@@ -1,7 +1,5 @@
 """Finds the retries that a rename has moved. Their old group has committed them, but has not handled them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The outboxes in which an event can wait that a trace cannot find: it is still in the database of its service."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.admin.reports import catalog

@@ -6,8 +6,6 @@ the state. Without one, the newest closed dead letter does. Without that, the re
 A stream application is done only if nothing that the record has caused can wait in one of its internal topics.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Searches one partition backwards. A log can only be read forwards, so it takes one window of offsets at a time."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import deque

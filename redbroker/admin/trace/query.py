@@ -1,7 +1,5 @@
 """What a trace looks for, and whether a record has it."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Collection

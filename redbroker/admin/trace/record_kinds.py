@@ -1,7 +1,5 @@
 """Says whether a record is an original, or a retry, dead letter or resent copy of another one. There is no I/O here."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Shows what a renamed group has done under its new name. There is no I/O here."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -9,8 +9,6 @@ There is no index, so all records are read. The partitions that a partitioner ch
 others follow, because of headers, producers that choose partitions themselves, and topics that got more partitions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import time

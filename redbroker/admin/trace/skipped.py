@@ -1,7 +1,5 @@
 """Finds out which of the records of a trace a group has skipped, because it had no handler for their type."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING

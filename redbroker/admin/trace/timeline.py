@@ -1,7 +1,5 @@
 """Turns the records that a search has found into a time line, with what became of each of them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import replace

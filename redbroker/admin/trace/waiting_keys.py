@@ -1,7 +1,5 @@
 """Explains the records of a trace whose key waits in a group. There is no I/O here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Finds a text as a whole word in bytes, which may be JSON that has escaped some of its characters."""
 
-from __future__ import annotations
-
 import json
 import re
 from json.encoder import encode_basestring

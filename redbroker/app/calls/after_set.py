@@ -5,8 +5,6 @@ set therefore starts at once. The final job has the id of its set in a header, a
 header on to all that it sends. A service without queues must do so, too, because it can be a link of such a chain.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ That is after they were logged, traced and stored, so error trackers still see t
 also has the context variables of that call: see `error_context.py`.
 """
 
-from __future__ import annotations
-
 from contextvars import ContextVar
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The span of a batch handler. A span has only one parent, so it has a link to the trace of each record instead."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from typing import Any

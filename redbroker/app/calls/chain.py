@@ -8,8 +8,6 @@ If the program uses Sentry, each attempt also has its own scope.
 Streams call their functions for columns of records, and have only a span around each batch: see their `spans.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The context of a handler: the record, the number of the attempt, and a method to send."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, TypeVar

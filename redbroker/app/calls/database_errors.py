@@ -1,7 +1,5 @@
 """What the error of a call says about a database, beyond what a probe can find. It may come from a child process."""
 
-from __future__ import annotations
-
 import re
 
 from redbroker.app.retries import list_causes

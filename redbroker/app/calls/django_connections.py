@@ -5,8 +5,6 @@ again after the database was restarted. The first query of a call also checks th
 in web requests: each thread has its own, so a job could otherwise find a broken one in each attempt.
 """
 
-from __future__ import annotations
-
 import logging
 import sys
 from collections.abc import Callable

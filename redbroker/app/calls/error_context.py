@@ -10,8 +10,6 @@ the hooks have reset theirs, and those of a thread or child process were never i
 A call that does not fail runs none of this.
 """
 
-from __future__ import annotations
-
 import contextvars
 import logging
 from collections.abc import Mapping

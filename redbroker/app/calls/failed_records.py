@@ -1,7 +1,5 @@
 """Stores copies of failed records, in retry topics and dead-letter topics."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from typing import Any, Protocol

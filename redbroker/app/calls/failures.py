@@ -4,8 +4,6 @@ It counts records and jobs, and not attempts. One counts as failed from a failed
 The share is that of all work since the oldest failure that is remembered.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field

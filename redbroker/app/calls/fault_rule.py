@@ -9,8 +9,6 @@ evidence must be clear. With less of it, the key only waits longer.
 When a suspect succeeds, there was an outage. That explains all earlier failures, so they count against no key.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Hashable
 from dataclasses import dataclass

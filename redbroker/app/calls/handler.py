@@ -12,8 +12,6 @@ exceptions that are no `Exception` become a RuntimeError. Only KeyboardInterrupt
 unchanged.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

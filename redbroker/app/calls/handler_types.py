@@ -5,8 +5,6 @@ checker calls both. `Unchanged` returns the type of the handler. The other one c
 to the result. V is the type of the values, C that of the context. `value_types.py` has the check that runs.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, Concatenate, Generic, Never, Protocol, TypeAlias, TypeVar, overload

@@ -8,8 +8,6 @@
 A hook is a generator with one `yield`, as for `contextlib.contextmanager`. The first one is the outermost.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Finds the names of a service and of its handlers, for the labels of its members."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import socket

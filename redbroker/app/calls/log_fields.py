@@ -12,8 +12,6 @@ RedBroker wraps two methods of `logging`. Its own hook, a record factory, would 
 The fields are computed only if something is logged.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import logging

@@ -1,7 +1,5 @@
 """Points to `Retry(outage_on=…)` when work has failed for good because it could not connect."""
 
-from __future__ import annotations
-
 import re
 
 from redbroker.app.retries import Retry, list_causes

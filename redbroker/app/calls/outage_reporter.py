@@ -1,7 +1,5 @@
 """Reports to operators that a member waits for an outage: see `redbroker/engine/reports/outage_reports.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

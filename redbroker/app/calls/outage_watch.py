@@ -9,8 +9,6 @@
 that waits, and tries some of it after each `compute_delay_s`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterable

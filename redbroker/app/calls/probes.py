@@ -1,7 +1,5 @@
 """Asks Redis, and the databases of the inboxes and the outbox, whether they are the reason that a call has failed."""
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import Protocol
 

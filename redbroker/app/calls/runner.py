@@ -1,7 +1,5 @@
 """What the runners of subscriptions, queues and streams share: start, first failure, and drain."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter

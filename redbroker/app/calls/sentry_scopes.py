@@ -5,8 +5,6 @@ This module never imports Sentry, and does nothing unless the program has initia
 what sentry-sdk 2.0 has.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import sys

@@ -1,7 +1,5 @@
 """Says if a handler and the stream application of another service read one topic under one name."""
 
-from __future__ import annotations
-
 
 def describe_shared_name(name: str, topic: str, other: str) -> str:
     """Return the line for the log. `other` is the part that was there first, such as `a stream application`.

@@ -1,7 +1,5 @@
 """Starts tasks, and notes the first one that fails. An instance has one for its runners, and each runner its own."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

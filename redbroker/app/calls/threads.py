@@ -7,8 +7,6 @@ A thread ends after a call that has failed. Otherwise the next call would find w
 variables of this thread, such as a database session of SQLAlchemy whose transaction is broken.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

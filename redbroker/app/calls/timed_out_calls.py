@@ -1,7 +1,5 @@
 """Names the calls that still run in their threads after `timeout_s`, in the log and in `health()`."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable

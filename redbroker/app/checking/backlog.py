@@ -1,7 +1,5 @@
 """Decodes the records that the groups and queues of an app have not handled yet, as its handlers would."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Gives the records that wait for a group or a queue their verdict. There is no I/O here."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -114,5 +112,5 @@ def read_example(record: ConsumerRecord) -> Any:
     beginning = bytes(record.value or b"")[:EXAMPLE_BYTES_MAX]
     try:
         return json.loads(beginning, parse_constant=str)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return to_string_or_base64(beginning)

@@ -1,7 +1,5 @@
 """Finds the fields that a new version of a type has lost and gained. If it has done both, that may be a rename."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from typing import NamedTuple
 

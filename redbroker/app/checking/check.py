@@ -1,7 +1,5 @@
 """Asks the cluster about the topics of an app, and collects the results."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.client import make_cluster

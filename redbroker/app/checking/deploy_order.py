@@ -1,7 +1,5 @@
 """Says in which order to deploy, so that a break does not happen. It also gives the steps."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Compares each type of a sender with the type of a reader that gets its records."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, NamedTuple

@@ -3,8 +3,6 @@
 Each reader declares its topic, too. So they count only for types that no known sender has, and never as a break.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 A deployed version of the app itself counts only while it runs, because only then a rolling deploy lets the two meet.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import takewhile

@@ -1,7 +1,5 @@
 """The senders and readers of a topic: this app, and the versions of services that the cluster knows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

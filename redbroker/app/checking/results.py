@@ -1,7 +1,5 @@
 """The results of a check. Their fields are the keys of `--format json`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Literal

@@ -1,7 +1,5 @@
 """Judges a reader by the newest records of its topic, where no declaration explains them. There is no I/O here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING

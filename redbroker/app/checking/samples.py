@@ -1,7 +1,5 @@
 """The newest records of a topic. They show what is sent by those who have declared nothing, such as short scripts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, NamedTuple

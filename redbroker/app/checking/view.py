@@ -1,7 +1,5 @@
 """Formats the results of a check, for people and as JSON."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from collections.abc import Sequence

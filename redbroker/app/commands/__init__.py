@@ -10,8 +10,6 @@ A command with subcommands is a package with such a module for each, and their n
 `version` is not in `NAMES`: the full package parses its options with typer, as for all commands with `--format`.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import signal

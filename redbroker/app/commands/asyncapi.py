@@ -1,7 +1,5 @@
 """`redbroker asyncapi`: prints the AsyncAPI document of a service."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import json

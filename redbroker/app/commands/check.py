@@ -1,7 +1,5 @@
 """`redbroker check`: says whether the deploy of an app would break a reader."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 

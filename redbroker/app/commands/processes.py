@@ -10,8 +10,6 @@ fork. It restarts only a child that was stopped or killed from outside: an app t
 `--reload` waits for a changed file. They share the backoff before a restart (`redbroker/base/children.py`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

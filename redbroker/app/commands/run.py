@@ -1,7 +1,5 @@
 """`redbroker run`: runs a service."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

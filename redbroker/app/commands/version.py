@@ -1,7 +1,5 @@
 """`redbroker version`: the installed versions. The full package calls this from `redbroker.cli.version`."""
 
-from __future__ import annotations
-
 import platform
 from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path

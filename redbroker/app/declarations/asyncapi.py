@@ -1,7 +1,5 @@
 """Describes what an app has declared as an AsyncAPI 3 document. It has no servers, because URLs can have passwords."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 import json

@@ -1,7 +1,5 @@
 """All that a program has declared for one app. It stays when the app stops, and a child process inherits it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Protocol
 

@@ -5,8 +5,6 @@
 `declarations.py` and `part.py` in `features/jobs/app` and in `features/streams/app` implement these classes.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Protocol

@@ -1,7 +1,5 @@
 """Lists what an app sends and reads, with the shape of each type. Only a process that declares them imports this."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from types import NoneType

@@ -3,8 +3,6 @@
 Each of them is a group in Redis, so they share one set of names.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 A record without a key fits any type, and a handler may return no result. So different types need not fail.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from typing import Any, Protocol
 from uuid import UUID

@@ -1,7 +1,5 @@
 """The part of the app that declares streams and tables."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from datetime import datetime

@@ -1,7 +1,5 @@
 """A topic that an app declares: it sends values of its types, and registers handlers."""
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime

@@ -7,8 +7,6 @@ A partition that makes one call at a time needs no lines until a key is held: al
 There is no clock and no I/O here.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The context of a batch handler: its records, which of them have failed, and a method to send."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -11,8 +11,6 @@
 The parts run in the order of their records, so that an older value of a key never replaces a newer one.
 """
 
-from __future__ import annotations
-
 from collections import deque
 
 from redbroker.client.types import ConsumerRecord

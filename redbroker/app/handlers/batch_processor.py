@@ -7,8 +7,6 @@ letters, `batch_parts.py` finds the records that cause it. Records that an outag
 again in other batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

@@ -4,8 +4,6 @@ A send within `with record:` belongs to that record, and is discarded if the rec
 batch. It may be the result of any record, so it can be stored only if no record fails.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

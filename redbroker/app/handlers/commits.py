@@ -23,8 +23,6 @@ ends with the events that the group has skipped, if there are any: see `skipped_
 Each commit has a leader epoch. With it, the next member finds out whether a failover has truncated the log since.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -3,8 +3,6 @@
 The group only revokes their partitions, as in any rebalance. So nothing else would show that records are gone.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

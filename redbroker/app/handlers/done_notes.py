@@ -7,8 +7,6 @@ before its note outgrows the metadata, and is read no further.
 A note is only ever replaced by one that says more. If the new one cannot be stored, the old one stays.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

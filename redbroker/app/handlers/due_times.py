@@ -1,7 +1,5 @@
 """Finds out when the records of retry topics are due, also if the clock of their writer was wrong."""
 
-from __future__ import annotations
-
 from redbroker.app.retries import Retry
 from redbroker.base.types import TopicPartition
 from redbroker.client.clock import Clock

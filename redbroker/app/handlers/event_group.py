@@ -1,7 +1,5 @@
 """The handlers of one group for the types of events in one topic. Together they are one subscription."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import NoneType
 from typing import TYPE_CHECKING, Any, TypeVar, overload

@@ -10,8 +10,6 @@ delays no other partition.
 A record that waits has no task. So it counts for no limit, it is not stuck, and `remove` does not wait for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -11,8 +11,6 @@ No rule avoids that cost, which is why this is an option. A range does not show 
 If that death counted against all of them, a record could become a dead letter after fewer deaths than `delivery_limit`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Iterator
 

@@ -7,8 +7,6 @@ Finished repairs, in `….retry-0`, stay as long as their originals and dead let
 a record was repaired. The engine deletes them together with the offsets: see `engine/groups/finished_repairs.py`.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Mapping

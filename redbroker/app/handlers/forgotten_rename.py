@@ -1,7 +1,5 @@
 """Finds out whether a group is new in a topic that the same handler of the same service has read under another name."""
 
-from __future__ import annotations
-
 import logging
 import os
 import re

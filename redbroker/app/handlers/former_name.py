@@ -4,8 +4,6 @@
 does it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """What a subscription does about the name of its group before it joins: it takes over a former one, or warns."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

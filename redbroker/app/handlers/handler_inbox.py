@@ -1,7 +1,5 @@
 """What a subscription needs of the inbox in its option `inbox`. `outbox/handler_transaction.py` does the work."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol, runtime_checkable
 

@@ -1,7 +1,5 @@
 """Follows the note of done records that the previous owner of a partition has committed."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -1,7 +1,5 @@
 """Writes the journal of done records (`engine/rules/done_journal.py`) of one owned partition."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.engine.rules.done_journal import ENTRIES_MAX, JournalEntry, JournalPointer, create_name

@@ -5,8 +5,6 @@ handlers that have started before it and share a key with it, if one of the two 
 later one, so there is no deadlock, and a busy key cannot keep its retry waiting.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 

@@ -1,7 +1,5 @@
 """Reports the waiting keys of a subscription to operators, and follows their requests."""
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import logging

@@ -1,7 +1,5 @@
 """Carries out the requests of operators about the waiting keys of a subscription, and counts what becomes of them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, deque
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """Finds out at the start of a service whether a group is new, and says how many old records it is about to handle."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import suppress
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 That happens when its group was renamed, or when it has a login without a permission on the retry topics.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Describes what is done in a partition, from its backlog and its inherited note. There is no I/O here."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """What the executor knows of one partition: which call may start, and what the end of a call means for its records."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from typing import NamedTuple

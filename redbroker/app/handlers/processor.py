@@ -9,8 +9,6 @@ is configured, or the copy cannot be stored, `process` raises: the subscription 
 If the record must wait in its place, for an outage or with `keep_order`, `process` raises `NotDone`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Hashable, Iterable
 from functools import lru_cache, partial
@@ -497,7 +495,7 @@ def decode_with_type(subscription: Subscription, record: ConsumerRecord) -> tupl
             keeps_undecodable = subscription.undecodable_policy == "dead-letter"
             return subscription.handler._types.read(record, subscription.functions, keeps_undecodable=keeps_undecodable)
         return Any, subscription.topic.decode(record)
-    except (Exception, KeyboardInterrupt):  # only keeps these out of the next clause
+    except Exception, KeyboardInterrupt:  # only keeps these out of the next clause
         raise
     except BaseException as error:
         name = format_record_position(record.topic, record.partition, record.offset)

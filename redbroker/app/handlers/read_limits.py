@@ -1,7 +1,5 @@
 """Decides how far a partition is read past a record that waits. At a limit, its other keys wait, too."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

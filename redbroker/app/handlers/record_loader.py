@@ -1,7 +1,5 @@
 """Reads records again that have waited without their value, because there was no room for it in memory."""
 
-from __future__ import annotations
-
 import logging
 from collections import deque
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Asks `OutageWatch` about the calls of one subscription, and says which of their records must wait."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """Finds out at the start of a subscription whether its group was renamed, or has got its name by a rename."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """Loads the reports with which a subscription checks the name of its group."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, cast
 
 from redbroker.admin.reports import ReportRequest

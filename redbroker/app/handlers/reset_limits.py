@@ -5,8 +5,6 @@ look the same with an added partition, or with a commit that a waiting record ha
 group have a `ResetLimit`. Where none has one, `auto_offset_reset` applies, and the consumer warns of what it skips.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import TYPE_CHECKING

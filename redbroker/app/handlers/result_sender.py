@@ -7,8 +7,6 @@ time limit. One that is rejected counts until its retry or dead letter is stored
 With `keep_order`, only records with other keys run ahead: see `Executor.release`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable

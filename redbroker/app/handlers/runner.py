@@ -9,8 +9,6 @@ offsets that it remembers, and starts as a new member would: at the stored commi
 earlier.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@
 passed its record. So if the process is killed, the next member neither misses an event nor counts it again.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 import time

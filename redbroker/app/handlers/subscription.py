@@ -1,7 +1,5 @@
 """The arguments of `@topic.subscribe(…)`, checked when the handler is registered."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, Literal, TypedDict

@@ -15,8 +15,6 @@ The order of its partition is all the order that a record without a key has. So 
 that record and a few of the same function, until one of them is done.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 from bisect import bisect_left

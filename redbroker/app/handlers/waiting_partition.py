@@ -8,8 +8,6 @@ that function run as *trials*, in their order, until one fails. A trial that fai
 a record that it has passed. Records of other functions never pass.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Hashable, Iterable

@@ -1,7 +1,5 @@
 """Stores what a running app sends and reads, in the background. A failure is harmless, and silent."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

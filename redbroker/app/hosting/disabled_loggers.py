@@ -4,8 +4,6 @@ It is the default of `dictConfig`, and so of Django's `LOGGING`. Whether it hits
 imports. A configuration that names the logger `redbroker` disables none of its children, so it still decides on them.
 """
 
-from __future__ import annotations
-
 import logging
 
 _WITNESS = logging.getLogger("redbroker.witness")

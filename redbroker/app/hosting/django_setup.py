@@ -1,7 +1,5 @@
 """Sets up Django after the module of the app was imported, which may itself set DJANGO_SETTINGS_MODULE."""
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

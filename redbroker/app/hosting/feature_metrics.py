@@ -3,8 +3,6 @@
 They are part of the core, because each app exports their names, also one that has none of these features.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from itertools import accumulate
 from typing import Any

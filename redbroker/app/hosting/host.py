@@ -1,7 +1,5 @@
 """Starts and replaces the instances of an app, in the event loop of the program or for other threads."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ A process that only sends to a queue, or asks it, declares it in the same way. S
 the queue has jobs, no process runs them, and no other service has done so.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ Queues and streams take part in these steps as a `Part`: see `declarations/featu
 Without Redis, a web server or an app with an outbox runs its hooks first, and the rest later: `late_start.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -7,8 +7,6 @@ Only the app's event loop may read its consumers. A scrape in another thread wai
 time, `redbroker_client_up` is 0 and the other metrics are missing.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from concurrent.futures import CancelledError
@@ -86,7 +84,7 @@ class AppMetrics(Collector):
             return None
         try:
             return result.result(RESPONSE_S)
-        except (TimeoutError, CancelledError):
+        except TimeoutError, CancelledError:
             result.cancel()
             return None
 

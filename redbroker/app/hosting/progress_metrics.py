@@ -1,7 +1,5 @@
 """Prometheus metrics for the `stalls`, `reruns` and outages in the health of subscriptions, queues and streams."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import Any
 

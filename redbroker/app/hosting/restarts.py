@@ -1,7 +1,5 @@
 """Starts a runner again that has failed, in a program that continues without it, such as a web server."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

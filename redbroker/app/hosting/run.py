@@ -1,7 +1,5 @@
 """`app.run()`: runs an instance in an event loop of its own, until a signal or a failure."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Collects what an app writes and reads for the map of services, from the counters that its parts have anyway."""
 
-from __future__ import annotations
-
 import signal
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """Watches the progress of one runner, and logs and lists its stalled steps for as long as they last."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Logs an outage of the storage once for the whole app, instead of once for each step that it stalls."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 They have the keys of runners that are joining. As in a stall, the lag is unknown, and so is never reported as 0.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 

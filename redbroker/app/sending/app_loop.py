@@ -8,8 +8,6 @@ An app that stops accepts no new calls. Those that have begun may finish within 
     finish_calls ─► the producer closes ─► cancel_calls ─► mark_stopped: the next call starts the app in a thread
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import math

@@ -4,8 +4,6 @@ If the app runs in this process, its event loop sends the records. Otherwise the
 `AppLoop`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Coroutine
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Protocol

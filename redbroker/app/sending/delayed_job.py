@@ -1,7 +1,5 @@
 """A delayed job that a handler with `exactly_once` has sent. `result_buffer.py` stores it."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -3,8 +3,6 @@
 The header is sent as it is, because a program may repeat an event on purpose.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Any
 

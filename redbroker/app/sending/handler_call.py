@@ -7,8 +7,6 @@
 A context variable has the call, because tasks and `asyncio.to_thread` copy it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

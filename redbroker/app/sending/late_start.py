@@ -6,8 +6,6 @@ connect ─► create topics ─► store schedules ─► the runners begin, an
 Until `storage_start_ms` has passed, whatever needs Redis waits for it, as the start of any other app does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

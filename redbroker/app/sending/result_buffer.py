@@ -16,8 +16,6 @@ and offsets are accepted, right before the commit. So a rejected job gets none. 
 because a consumer may then read the id of the job from another result, and ask for its status or cancel it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import hashlib

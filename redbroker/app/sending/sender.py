@@ -1,7 +1,5 @@
 """Sends the records of an app. Topics, queues, jobs and contexts keep this object, while its instances come and go."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

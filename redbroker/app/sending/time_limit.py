@@ -1,7 +1,5 @@
 """The time limit of a call, which stands still while the call waits for RedBroker instead of doing its own work."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Protocol

@@ -1,7 +1,5 @@
 """Decides whether a reader can read all that a sender can write."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -42,9 +40,9 @@ def compare(written: Shape, read: Shape, *, earlier: Sequence[Shape] | None = No
     try:
         rules = Rules(written, read, earlier)
         problems = rules.find_problems()
-    except (TooManySteps, RecursionError):
+    except TooManySteps, RecursionError:
         return _make_unknown(TOO_LARGE)
-    except (TypeError, ValueError, ArithmeticError):  # a stored limit has the wrong type
+    except TypeError, ValueError, ArithmeticError:  # a stored limit has the wrong type
         return _make_unknown(UNREADABLE)
     findings = tuple(map(_make_finding, problems))
     if any(finding.kind != "unknown" for finding in findings):

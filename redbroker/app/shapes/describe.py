@@ -3,8 +3,6 @@
 Nothing here raises: what cannot be known is an unknown shape, or an unknown part of one, with its reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from inspect import Parameter
 from typing import Any, get_origin

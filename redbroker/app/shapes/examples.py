@@ -1,7 +1,5 @@
 """Builds JSON values that a shape can write, and finds whether a shape rejects a value."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Describes the types that msgspec encodes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec.inspect

@@ -1,7 +1,5 @@
 """Collects the nodes of a shape while a type is described."""
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Callable, Hashable, Iterable, Mapping

@@ -3,8 +3,6 @@
 Its JSON Schema would not do: it hides validators, and shows only the first of `AliasChoices`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
 from typing import Any

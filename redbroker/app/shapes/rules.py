@@ -3,8 +3,6 @@
 A pair is safe only if a rule proves it, and breaks only if there is a value that shows it. All else is unknown.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """The rules for numbers, strings, and what is written as a string, such as a date."""
 
-from __future__ import annotations
-
 import functools
 import math
 from typing import Any
@@ -168,5 +166,5 @@ def accepts_constant(read: Node, value: Any) -> bool | None:
 def _as_number(value: Any) -> float:
     try:
         return float(value)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return math.nan

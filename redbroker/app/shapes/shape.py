@@ -4,8 +4,6 @@ A shape is a table of nodes. The first is the whole value, and nodes refer to ea
 need nothing special. It has no default values, because they may be secret.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 from collections import deque

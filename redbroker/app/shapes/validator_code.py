@@ -4,8 +4,6 @@ A sender decodes each value before it sends it, so its own validators have accep
 accepts it too, if it has the same code and depends on nothing but the value: no clock, variable, class or other field.
 """
 
-from __future__ import annotations
-
 import builtins
 import dis
 import hashlib

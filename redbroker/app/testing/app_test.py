@@ -8,8 +8,6 @@
 The clock moves only with `advance`. `t.failures` contains the exceptions of handlers. Methods raise what stops the app.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

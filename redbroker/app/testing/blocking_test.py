@@ -12,8 +12,6 @@ While a request waits for its reply, the jobs of that queue run, too. If the thr
 FastAPI's `TestClient`, their synchronous functions get other threads.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

@@ -3,8 +3,6 @@
 freezegun stops `time.monotonic`, from which asyncio takes its time. No sleep and no time limit would end then.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

@@ -1,7 +1,5 @@
 """The schemas of the topics of an app, and their registry."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 

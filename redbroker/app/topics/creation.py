@@ -4,8 +4,6 @@ An existing topic is not changed. If it differs from its declaration, `differenc
 topics for the app's own work get configs that they lack: see `own_topics.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """What runners and senders know of the topics that an app declares, and of those who read them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol, TypeVar, runtime_checkable
 

@@ -1,7 +1,5 @@
 """The warnings about an existing topic that differs from its declaration."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import shlex

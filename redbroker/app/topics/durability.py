@@ -3,8 +3,6 @@
 When a record has moved to such a topic, its offset in the source is committed. So it must be as safe as it was there.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING

@@ -11,8 +11,6 @@ A topic of an earlier version lacks some of these configs. They are set when the
 set on the topic stays.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Deletes the finished records of topics that have no retention."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Turns keys and values into bytes, also for topics whose types the app does not declare."""
 
-from __future__ import annotations
-
 import functools
 from asyncio import CancelledError
 from collections.abc import Callable

@@ -7,8 +7,6 @@
 So the type is in the value, and stays with each copy: a retry, a dead letter, a row of an outbox.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Container, Sequence
 from types import NoneType

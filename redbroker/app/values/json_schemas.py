@@ -1,7 +1,5 @@
 """The JSON Schema of a type, as `make_serializer` encodes it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Any
 

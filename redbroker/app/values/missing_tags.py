@@ -4,8 +4,6 @@ Pydantic would take the first of them, and fill in its tag from the default. A r
 is accepted: topics have such records from the time before they had several types.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable
 from types import NoneType

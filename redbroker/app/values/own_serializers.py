@@ -1,7 +1,5 @@
 """Keys and values that functions of the user encode and decode."""
 
-from __future__ import annotations
-
 import base64
 import inspect
 from collections.abc import Callable

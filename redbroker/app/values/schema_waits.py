@@ -1,7 +1,5 @@
 """Notes what waits for a schema registry. Such a wait does not make a subscription stuck: a restart would not help."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

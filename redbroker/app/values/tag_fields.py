@@ -1,7 +1,5 @@
 """Finds the field of JSON that shows which member of a union a record is."""
 
-from __future__ import annotations
-
 import re
 from typing import Any, NamedTuple
 

@@ -10,8 +10,6 @@ Record classes are dataclasses, pydantic models and msgspec structs. docs/intern
 has the reasons, and `handler_types.py` the same check for type checkers.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import inspect
 import re

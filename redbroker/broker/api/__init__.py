@@ -22,8 +22,6 @@ If the response to a failed request is only an error code and a message, a modul
 The APIs of jobs look the same, but are in their feature: see `broker/wiring.py`.
 """
 
-from __future__ import annotations
-
 import importlib
 import pkgutil
 import sys

@@ -5,8 +5,6 @@ seen, and the audit log could not say that a person did it. `transaction` is the
 `transaction.abortable`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.broker.api import api

@@ -3,8 +3,6 @@
 Producers with the second protocol (KIP-890) do not use this API: TxnOffsetCommit adds the group.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import KafkaError

@@ -7,8 +7,6 @@
 * Producers with the second protocol (KIP-890) do not use this API: Produce adds their partitions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -6,8 +6,6 @@
 * Null replicas cancel a reassignment. The error is always NO_REASSIGNMENT_IN_PROGRESS.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

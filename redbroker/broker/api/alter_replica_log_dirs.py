@@ -6,8 +6,6 @@
 * If a partition occurs twice, its last directory counts. v2 is flexible.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any

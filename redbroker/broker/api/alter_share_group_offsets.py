@@ -7,8 +7,6 @@
 * A group of another type is GROUP_ID_NOT_FOUND. An unknown topic or partition is UNKNOWN_TOPIC_OR_PARTITION.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

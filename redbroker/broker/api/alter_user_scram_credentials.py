@@ -5,8 +5,6 @@
 * A request that names a user twice does not change this user, even if it names different mechanisms, as in Kafka.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -12,8 +12,6 @@
 * RedBroker's own APIs are only listed for its own command. Some clients cannot read keys that they do not know.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from typing import Any

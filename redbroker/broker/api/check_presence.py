@@ -8,8 +8,6 @@
 * As with LeaveGroup, a client that may read a group is trusted to name only its own members in `member_id`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

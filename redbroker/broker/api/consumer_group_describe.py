@@ -8,8 +8,6 @@
 * v1 adds the member type: 0 for the classic protocol (while a group is upgraded), 1 for the consumer protocol.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -18,8 +18,6 @@
 * v1 adds SubscribedTopicRegex, and the client creates the member id. In v0, the coordinator does.
 """
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

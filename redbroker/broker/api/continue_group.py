@@ -5,8 +5,6 @@
 * `member_epoch` is that of the placeholder in the former group, or 0 if there is none. `release` removes it.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.admin.renaming.succession import NOT_RESERVED, Succession, is_stored, release_group, take_over_group

@@ -5,8 +5,6 @@
 * If the setting `acls` is off, the error is SECURITY_DISABLED.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

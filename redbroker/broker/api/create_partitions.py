@@ -8,8 +8,6 @@
 * v2 is flexible. v1 and v3 have the same fields as the versions before them.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

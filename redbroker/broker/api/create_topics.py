@@ -13,8 +13,6 @@
   no effect, because `storage_timeout_ms` limits each call to Redis.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

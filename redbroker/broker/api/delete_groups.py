@@ -4,8 +4,6 @@
 * v2 is flexible, v3 adds error_message. v1 has the same fields as v0.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import KafkaError

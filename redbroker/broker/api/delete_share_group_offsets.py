@@ -5,8 +5,6 @@
 * An unknown group, or one of another type, is GROUP_ID_NOT_FOUND.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import Any
 

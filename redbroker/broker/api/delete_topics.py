@@ -7,8 +7,6 @@
 * The request's timeout has no effect, because `storage_timeout_ms` limits each call to Redis.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Any
 

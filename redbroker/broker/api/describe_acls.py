@@ -6,8 +6,6 @@
 * If the setting `acls` is off, the error is SECURITY_DISABLED. Tools then report that every client has all permissions.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

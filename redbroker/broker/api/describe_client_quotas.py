@@ -7,8 +7,6 @@
 * v1 is flexible.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -6,8 +6,6 @@
 * v2 adds fenced brokers. The list contains no dead workers, so none is fenced.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -9,8 +9,6 @@
   documentation, v4 is flexible.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from anyio.lowlevel import checkpoint

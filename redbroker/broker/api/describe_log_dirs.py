@@ -10,8 +10,6 @@
 * v5 adds whether a directory accepts no new partitions (KIP-1066). This is always false.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import Any

@@ -5,8 +5,6 @@
 * `current_txn_start_offset` is where the open transaction of a producer begins, or -1.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -14,8 +14,6 @@
   and the addresses of the voters. These speak the protocol of Redis.
 """
 
-from __future__ import annotations
-
 from time import time
 from typing import Any
 

@@ -6,8 +6,6 @@
 * Null topics mean all that the group has read, without those that the client may not describe.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise

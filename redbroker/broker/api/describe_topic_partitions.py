@@ -10,8 +10,6 @@
   (`broker/state/replicas.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

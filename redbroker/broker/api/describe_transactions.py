@@ -5,8 +5,6 @@
   does not have this topic, so its partition is always 0.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 from uuid import UUID

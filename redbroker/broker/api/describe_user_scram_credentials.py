@@ -3,8 +3,6 @@
 * No names mean all users. As in Kafka, an unknown name is RESOURCE_NOT_FOUND, and a repeated one DUPLICATE_RESOURCE.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

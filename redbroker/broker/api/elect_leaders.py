@@ -5,8 +5,6 @@
 * v1 adds the election type (0 preferred, 1 unclean). Others are INVALID_REQUEST. v2 is flexible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -8,8 +8,6 @@
   CONCURRENT_TRANSACTIONS, and the client sends the request again.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

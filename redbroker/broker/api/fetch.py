@@ -26,8 +26,6 @@
   have no effect.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from time import monotonic
 from typing import Any

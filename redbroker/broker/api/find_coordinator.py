@@ -8,8 +8,6 @@
   error code.
 """
 
-from __future__ import annotations
-
 from base64 import urlsafe_b64decode
 from typing import Any
 from uuid import UUID

@@ -3,8 +3,6 @@
 It needs Read on the group and on the topic, like a commit that passes the record.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.broker.api import api

@@ -7,8 +7,6 @@
 * v1 adds throttle_time_ms, v3 the group.instance.id (KIP-345), v4 is flexible.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.broker.api import api

@@ -10,8 +10,6 @@
 * v1 is flexible.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Any
 

@@ -11,8 +11,6 @@
 * v2 is flexible, v4 and v5 add error codes.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -14,8 +14,6 @@
   is flexible, v7 adds the protocol type, v8 a reason (KIP-800), v9 skip_assignment (KIP-814).
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from uuid import uuid4

@@ -7,8 +7,6 @@
 * v1 adds throttle_time_ms, v4 is flexible, v5 adds a reason (KIP-800).
 """
 
-from __future__ import annotations
-
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Any
 

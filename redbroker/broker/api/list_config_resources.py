@@ -4,8 +4,6 @@
 * v1 adds the resource types. No types mean all. For an unknown type, the error is UNSUPPORTED_VERSION.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

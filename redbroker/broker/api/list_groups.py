@@ -6,8 +6,6 @@
 * The filter for NotReady is `not_ready` in Kafka. Here, `NotReady` also matches, because Kafka's own clients send it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -20,8 +20,6 @@
 * v2 adds the isolation level, v6 is flexible, v10 adds timeout_ms, which is not used.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Sequence

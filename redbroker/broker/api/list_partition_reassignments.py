@@ -3,8 +3,6 @@
 * The replicas of a partition are those of its Redis master. Kafka also returns an empty list if nothing moves.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.broker.api import api

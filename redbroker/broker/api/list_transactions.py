@@ -6,8 +6,6 @@
   RE2 syntax for the whole id (KIP-1152).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.broker.api import api

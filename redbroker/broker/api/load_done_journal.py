@@ -3,8 +3,6 @@
 It needs Read on the group and on the topic. It returns the first `entry_count` entries, or as many as there are.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.types import TopicPartition

@@ -4,8 +4,6 @@
 * A dead letter that was resent stays resent.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.broker.api import api, mark_resent

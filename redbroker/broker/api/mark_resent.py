@@ -8,8 +8,6 @@
 * The rename of a group marks the retries that it has moved in the same way.
 """
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -15,8 +15,6 @@
   authorized operations, v9 is flexible, v13 adds an error for the whole response.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 from uuid import UUID

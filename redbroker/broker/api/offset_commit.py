@@ -11,8 +11,6 @@
   (KIP-211).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any

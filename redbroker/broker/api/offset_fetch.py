@@ -11,8 +11,6 @@
 * The error of a group is in the response (v2-7), in the group (v8+), or in each partition (v1).
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any

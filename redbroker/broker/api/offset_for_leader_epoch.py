@@ -7,8 +7,6 @@
 * librdkafka needs v2. v3 adds the replica id, which has no effect, v4 is flexible (KIP-101, KIP-320).
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

@@ -19,8 +19,6 @@
   adds the new leader (KIP-951). It is never set, because errors come from Redis, and other workers have them too.
 """
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from time import time

@@ -10,8 +10,6 @@
 * With a `transactional_id`, the partition is added to the producer's transaction, and the events share its outcome.
 """
 
-from __future__ import annotations
-
 import asyncio
 from time import time
 from typing import Any

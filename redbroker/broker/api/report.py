@@ -12,8 +12,6 @@
 * The report `permission` fails if the client lacks the permission that it names. Commands ask before their changes.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from functools import partial
 from typing import Any

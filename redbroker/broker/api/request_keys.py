@@ -3,8 +3,6 @@
 It needs Read on the group and on the topics, like commits that pass the records. A repeated request changes nothing.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.broker.api import api

@@ -4,8 +4,6 @@
 * v1 adds the lifetime of the session: the client must log in again before (KIP-368). v2 is flexible.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -5,8 +5,6 @@
   older versions of sarama log in this way. After v1, the messages are in SaslAuthenticate requests.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

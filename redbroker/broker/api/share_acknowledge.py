@@ -8,8 +8,6 @@
 * `state/share_sessions.py` describes the session. -1 ends it, and releases the other records of the member.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

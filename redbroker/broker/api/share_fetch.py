@@ -15,8 +15,6 @@
 * Transaction markers, and with `share.isolation.level=read_committed` aborted records, are never acquired.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Mapping

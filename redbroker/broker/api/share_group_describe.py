@@ -6,8 +6,6 @@
 * Java writes a slash before the address of a client. `client_host` does the same.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -12,8 +12,6 @@
 * v0 was a preview of Kafka 4.0, which no later version supports.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -5,8 +5,6 @@
 * The bytes count for the client's quota to produce.
 """
 
-from __future__ import annotations
-
 from typing import Any, get_args
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -5,8 +5,6 @@
 * It replaces only what the same user has stored. The response names the shapes that this user has not stored yet.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

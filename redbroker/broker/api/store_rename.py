@@ -3,8 +3,6 @@
 It needs Read on both groups. The new group must have got the offsets of the old one before.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.broker.api import api

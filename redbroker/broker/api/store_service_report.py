@@ -5,8 +5,6 @@
 * A report replaces only the one with the same `report_id` of the same user.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

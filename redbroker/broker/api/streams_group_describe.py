@@ -5,8 +5,6 @@
 * v1 adds the assignor and the description of the topology. As in Kafka without a plugin, none is stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import partial
 from typing import Any

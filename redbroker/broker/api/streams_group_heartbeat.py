@@ -9,8 +9,6 @@
 * v1 adds the status MISSING_CLIENT_TAGS. As in Kafka without a plugin, the description of a topology is never required.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

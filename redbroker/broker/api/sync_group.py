@@ -9,8 +9,6 @@
   request contains others than the group's, the error is INCONSISTENT_GROUP_PROTOCOL.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.broker.api import api

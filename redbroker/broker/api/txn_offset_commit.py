@@ -8,8 +8,6 @@
 * Errors of the transaction or of the group apply to all partitions that exist.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from typing import Any

@@ -7,8 +7,6 @@
 * v1 adds the type of the update, and `validate_only`, which changes nothing. v2 has no result for each feature.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

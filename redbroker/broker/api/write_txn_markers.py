@@ -10,8 +10,6 @@ does not know it. RedBroker ends such transactions itself, so this is rarely nee
 * v2 adds the transaction version.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError

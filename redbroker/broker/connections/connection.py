@@ -12,8 +12,6 @@ Most requests run in a task of their own. The most frequent ones take a fast pat
 the frames of all connections need too much memory (`FrameBudget`). So every client has a limit, whatever it sends.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -13,8 +13,6 @@ connections, and none could work.
 Clients that are not identified yet share the free slots. If none is free, they have `LOGINS_MAX` more.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

@@ -12,8 +12,6 @@ The size that a client declares needs no memory. The buffer of an incomplete fra
 `GROWTH` times the received bytes. `FrameBudget` counts these buffers.
 """
 
-from __future__ import annotations
-
 from redbroker.wire.frame import SIZE, allocate_buffer
 
 SCRATCH_BYTES = 262_144

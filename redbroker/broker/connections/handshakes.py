@@ -7,8 +7,6 @@ Unfinished handshakes count as connections. If there are too many, the oldest on
 ends. A client that does not answer can therefore not keep out one that does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

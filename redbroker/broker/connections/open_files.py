@@ -1,7 +1,5 @@
 """How many files, and so connections, a worker may have open."""
 
-from __future__ import annotations
-
 import resource
 import sys
 from contextlib import suppress

@@ -4,8 +4,6 @@ The files are compared every `CHECK_S`. After a change, new connections use the 
 the new files cannot be used, for example because only one of them is written yet, the last good certificate stays.
 """
 
-from __future__ import annotations
-
 import logging
 import ssl
 from collections.abc import Iterable

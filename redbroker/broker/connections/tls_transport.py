@@ -8,8 +8,6 @@ asyncio and uvloop have such a class, too. Theirs begins to count a client after
 receives and returns at most `CHUNK_BYTES` at once, because its memory buffers (`MemoryBIO`) never shrink.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

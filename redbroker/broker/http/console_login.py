@@ -10,8 +10,6 @@ Without a login, a user is accepted only if the HTTP port requires none, and if 
 none either. So the console shows no message that was protected before.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import parse_qs
 

@@ -6,8 +6,6 @@ The worker has the balances, and the console's process loads the records. So the
                  ◄── LOADED_BYTES_HEADER: what the page has loaded ───────
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import re

@@ -9,8 +9,6 @@ they never become unnecessary.
 A failed login takes as long as at the Kafka port, and passwords.py slows down those who guess.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import binascii

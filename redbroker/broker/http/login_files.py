@@ -1,7 +1,5 @@
 """The files with the users and tokens of the HTTP port: their formats, and reading them again when they change."""
 
-from __future__ import annotations
-
 import hashlib
 import logging
 import re

@@ -3,8 +3,6 @@
 The proxy sends it in the header X-Forwarded-Prefix. It may remove it from the paths of requests, or leave it there.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

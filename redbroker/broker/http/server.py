@@ -11,8 +11,6 @@ Everything but /livez and /readyz is behind a login (login.py, console_login.py)
 Only this module imports uvicorn, because it uses parts that uvicorn does not document.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

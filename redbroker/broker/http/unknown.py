@@ -1,7 +1,5 @@
 """The response to an unknown path on an HTTP port without the console: a page for browsers, plain text for scripts."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from starlette.responses import HTMLResponse, PlainTextResponse

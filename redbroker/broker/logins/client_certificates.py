@@ -1,7 +1,5 @@
 """The principals of clients that have a certificate instead of a login."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.broker.audit import Audit, Event

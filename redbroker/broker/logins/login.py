@@ -14,8 +14,6 @@ If `connections_max_reauth_ms` is set, or if the client has a token that expires
 client can log in again before, on the same connection and as the same user (KIP-368).
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -13,8 +13,6 @@ address for all of them.
 Passwords are not remembered themselves, but as hashes with a key that only this process has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import secrets

@@ -1,7 +1,5 @@
 """Metrics of partitions, groups, transactions, retention and compaction."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING

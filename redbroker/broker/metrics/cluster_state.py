@@ -1,7 +1,5 @@
 """Reads the partitions, groups and transactions that one worker exports, and formats their metrics."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -9,8 +9,6 @@ The state is read from Redis by scrapes only, and cached for `metrics_age_ms`. I
 responds and the read only takes longer, it returns the last known state and `redbroker_redis_up 1`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

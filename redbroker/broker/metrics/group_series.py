@@ -1,7 +1,5 @@
 """Reduces the series of a group, so that each group can have its lag in the metrics."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Container, Sequence
 

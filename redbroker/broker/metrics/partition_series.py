@@ -3,8 +3,6 @@
 Partition 0 always has all series. So a query about the topic has a result: many alerts fire if there is no data.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -4,8 +4,6 @@ The problems of the storage are read in a task of their own, so that they are fr
 Those of the work (services, groups and topics) stay until a later read shows that they have ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

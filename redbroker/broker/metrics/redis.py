@@ -1,7 +1,5 @@
 """Metrics of the Redis masters, from their INFO: memory, load, persistence and replicas."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, NamedTuple

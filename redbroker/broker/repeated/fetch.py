@@ -8,8 +8,6 @@ only Redis has. A request can change to it at any time before its response. Its 
 the handler receives it as `Request.fetch_context`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from struct import Struct
 from time import perf_counter

@@ -3,8 +3,6 @@
 A connection learns from a request that was read in full. If the client never repeats one, it soon stops learning.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 

@@ -13,8 +13,6 @@ Everything else goes to the normal handler, `api/produce.py`: several topics, tr
 topics that change a batch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from struct import Struct
 from time import perf_counter, time

@@ -4,8 +4,6 @@ Any worker serves any admin request, because topics and configs are in Redis. Th
 NOT_CONTROLLER.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections import Counter

@@ -1,7 +1,5 @@
 """What OffsetCommit and TxnOffsetCommit share: they store offsets, and return an error for each partition."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 `config_resources.py` describes the resources that have configs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, NamedTuple

@@ -13,8 +13,6 @@
 * BROKER_LOGGER, CLIENT_METRICS and unknown types are INVALID_REQUEST.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Mapping, Sequence

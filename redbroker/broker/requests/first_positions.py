@@ -6,8 +6,6 @@ the end. So the `note_` functions only add a step to the worker's `Bookkeeping`,
 The SDK commits its first positions, unless its user commits by hand.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping
 from functools import partial

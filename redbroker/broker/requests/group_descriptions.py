@@ -4,8 +4,6 @@ The size of a response is limited to `fetch_bytes_max`. Groups beyond the limit 
 ask for fewer groups.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """What several group APIs need: checks of groups, and delayed requests."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Sequence
 from typing import Any, TypeVar

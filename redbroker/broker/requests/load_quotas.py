@@ -1,7 +1,5 @@
 """The quotas of requests that pay for the records that they load, also if the response has none."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager

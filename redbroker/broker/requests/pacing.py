@@ -1,7 +1,5 @@
 """Works through the items of a large request without holding up the other requests of the worker."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from time import perf_counter
 from typing import TypeVar

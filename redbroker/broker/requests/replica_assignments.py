@@ -1,7 +1,5 @@
 """Checks the replicas that a client assigns to partitions by hand, as Kafka does."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -1,7 +1,5 @@
 """The acknowledgements in ShareFetch and ShareAcknowledge requests."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """Between the messages of streams groups (KIP-1071) and their state machine: checks, topologies and tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import Any
 

@@ -4,8 +4,6 @@ A client may learn of a topic from one worker and then send a request to another
 Some clients give up if a topic is unknown. Therefore the worker asks Redis before it reports this error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 from uuid import UUID

@@ -1,7 +1,5 @@
 """The error codes of transaction requests, as each version of a client expects them."""
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.groups.errors import to_coordinator_error_code
 

@@ -1,7 +1,5 @@
 """Produce requests of transactional producers: the transaction of each batch, and its errors."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 

@@ -8,8 +8,6 @@ reserve a turn, too, until no turn is reserved:
     request 1 appends, releases ──────► request 2 appends, releases
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 

@@ -1,7 +1,5 @@
 """What the Kafka clients of this worker write and read, for the map of services. The SDK reports for itself."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

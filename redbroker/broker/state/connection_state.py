@@ -1,7 +1,5 @@
 """What a worker keeps for a connection between its requests."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

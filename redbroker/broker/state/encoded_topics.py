@@ -3,8 +3,6 @@
 Encoding 5,000 partitions takes 20 ms, and many clients ask for the same topics.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Hashable
 from uuid import UUID
 

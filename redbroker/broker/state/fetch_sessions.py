@@ -13,8 +13,6 @@ UNKNOWN_TOPIC_ID. Sessions are only in the memory of one worker. If a client mov
 FETCH_SESSION_ID_NOT_FOUND once and begins a new session.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import OrderedDict

@@ -1,7 +1,5 @@
 """Limits the memory for the request frames, and for the unread responses, of all connections of a worker."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from typing import Protocol

@@ -11,8 +11,6 @@ Without the cache, reading 10,000 partitions would cost far more than the rest o
 same time share one read.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Container, Sequence
 from time import monotonic

@@ -1,7 +1,5 @@
 """The members of the SDK that are present through one connection to this worker (`api/check_presence.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -11,8 +11,6 @@ back. In Kafka, such a replica is not in sync either, but an eligible leader (KI
 are connected.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator, Mapping
 from time import monotonic

@@ -12,8 +12,6 @@ When a session ends, or its client disconnects, the records that the member has 
 dies, this happens when their locks end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Collection, Iterable

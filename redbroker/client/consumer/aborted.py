@@ -4,8 +4,6 @@ A read returns all batches, and a list of the aborted transactions among them. T
 their records, because positions must move past them. So do the markers at the ends of transactions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ revoke   stop polling ── wait until polled records are finished ── on_re
 lose     remove the partitions ── on_lost
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Collection, Sequence, Set

@@ -6,8 +6,6 @@ Redis is unreachable or the epoch has just changed, the commit is retried.
 As in Kafka, each commit waits for the ones before. Otherwise a retried commit could replace a later offset.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

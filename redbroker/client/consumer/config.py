@@ -1,7 +1,5 @@
 """The settings of a consumer, with Kafka's names, and its rebalance listener."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import timedelta
 from typing import Any, ClassVar, Literal

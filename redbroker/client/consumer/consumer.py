@@ -9,8 +9,6 @@ only finished records, so a crash may repeat records and never skips one. Severa
 one of them, but a poll of any task finishes the records of all. Kafka clients can be members of the same group.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Decodes a fetched batch into records, and applies the deserializers of the consumer."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable

@@ -7,8 +7,6 @@
 record; `sync_position` updates the position when it is needed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

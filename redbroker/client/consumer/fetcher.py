@@ -8,8 +8,6 @@ If Redis is unreachable, the fetcher retries. Errors that only the caller can so
 `PartitionState.error`, and raised when the caller polls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -8,8 +8,6 @@ Both limits grow with the largest mapped block that was freed, up to 32 MiB (mal
 So this module allocates and frees one large block, without writing to it.
 """
 
-from __future__ import annotations
-
 NBYTES_MAX = 31 * 1024 * 1024
 """With its header, the block must be smaller than 32 MiB."""
 

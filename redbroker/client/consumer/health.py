@@ -1,7 +1,5 @@
 """The state of a consumer for `Consumer.health()`. It is computed in memory, without a request to Redis."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, NamedTuple

@@ -4,8 +4,6 @@ A read also returns the end of the log. But a partition is not read while it is 
 its lag grows.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import KafkaError

@@ -1,7 +1,5 @@
 """Looks up offsets of partitions: where their logs begin and end, a time, or the end of a leader epoch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, TypeVar
 

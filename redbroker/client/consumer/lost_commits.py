@@ -8,8 +8,6 @@ The results of those records may be lost, too. So the records are handled again.
 transactions whose results are still committed, on other servers. It would store them twice, so it repeats the commit.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -9,8 +9,6 @@ machine as members that connect to the Kafka port, but on Redis it runs in this 
 arrive as notifications, so a rebalance takes milliseconds and not heartbeat intervals.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -11,8 +11,6 @@ A position is an offset and a leader epoch in which the log had reached that off
 offset, a failover has truncated the log (KIP-320).
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Members of consumer groups and of queues both have one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable

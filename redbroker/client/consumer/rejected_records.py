@@ -1,7 +1,5 @@
 """The error of a transaction some of whose records their topics have rejected."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """A random delay that ends at the same moment for all members that one connection has in a group."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Logs the records that a group skips because `auto_offset_reset` begins a partition after them."""
 
-from __future__ import annotations
-
 import logging
 
 from redbroker.base.command_lines import format_command

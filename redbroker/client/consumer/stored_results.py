@@ -3,8 +3,6 @@
 A result that is in the log need not be committed: a loss can take the marker after it, and its transaction is aborted.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple

@@ -7,8 +7,6 @@ The check runs while the transaction is open. If Redis goes back to an earlier s
 transaction, too.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Collection
 from typing import TYPE_CHECKING, NamedTuple

@@ -7,8 +7,6 @@ The transactional id is made from the group and the member. So a restarted stati
 predecessor. That of other members is aborted when the group removes them (`redbroker/engine/transactions/members.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """A wait that another task can end early."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine
 from typing import Any

@@ -10,8 +10,6 @@ poll ──► Work ──► the body ──► its end: store results and offs
 Partitions that the group revokes wait for the end of the transaction, as for other polled records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

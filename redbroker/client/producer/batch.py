@@ -5,8 +5,6 @@ would cost more than encoding does. The collector ignores bytes, and a whole bat
 records of a bulk load have a value and neither a key nor headers: they need the column of values only.
 """
 
-from __future__ import annotations
-
 import time
 from array import array
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 A record takes its bytes when the producer accepts it. They are released when its batch is stored or has failed.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A producer's settings."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, ClassVar, Literal
 

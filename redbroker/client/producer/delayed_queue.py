@@ -9,8 +9,6 @@ The queue waits, retries, expires and flushes as that of ordinary records does. 
   The partition ignores a call unless its number is higher than the last one of this id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ it, and a batch is completed in one step, however many records it has. Only wait
 for each wait.
 """
 
-from __future__ import annotations
-
 import asyncio
 from array import array
 from bisect import bisect_right

@@ -24,8 +24,6 @@
   late copy of an old batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

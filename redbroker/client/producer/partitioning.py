@@ -6,8 +6,6 @@ producer of few records still uses all partitions. The next partition is the one
 bytes; this avoids the partitions of a Redis node that is down.
 """
 
-from __future__ import annotations
-
 import functools
 import random
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ There is no worker and no thread between the producer and Redis. The call raises
 example if the record is too large. A later error is a `DeliveryError` that carries the record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

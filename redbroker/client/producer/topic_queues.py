@@ -3,8 +3,6 @@
 first record of a topic ─► look-up in the background ─► its queues ─► this record and those that came meanwhile
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from time import time_ns

@@ -9,8 +9,6 @@ Every transaction has an epoch of its own, in which the sequences begin at 0 (KI
 makes the whole transaction fail.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from functools import partial

@@ -8,8 +8,6 @@ begin ─► send ─► commit: store all batches ─► end the transaction �
                    └── an error, or an exception in the block: abort ─► `Aborted`, or `Fenced`
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

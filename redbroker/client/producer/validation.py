@@ -3,8 +3,6 @@
 A record that the log would reject is rejected here, before it is sent: otherwise its whole batch would fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, TypeGuard
 

@@ -1,7 +1,5 @@
 """Produce requests. The batches that are submitted in one iteration of the event loop share one for each leader."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import dataclass, field

@@ -7,8 +7,6 @@ A broker handles the requests of a connection one after another. So there are se
     all others          share a few
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import math

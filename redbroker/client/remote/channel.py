@@ -1,7 +1,5 @@
 """Requests and responses on one socket. Several requests can be in flight; their responses arrive in order."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

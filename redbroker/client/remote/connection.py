@@ -1,7 +1,5 @@
 """A connection to one broker that is opened, and logs in, whenever a request needs that."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import ssl

@@ -1,7 +1,5 @@
 """Delayed events, through a worker. They have an API of their own, so no other broker can append one early."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

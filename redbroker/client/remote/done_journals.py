@@ -1,7 +1,5 @@
 """Journals of done records, through a worker."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -1,7 +1,5 @@
 """The engine of the SDK for a URL with `kafka://`. Only queues and delayed events need more than Apache Kafka 4."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import cached_property

@@ -4,8 +4,6 @@ So a leader that hangs delays only its own partitions. While a request waits for
 leader get another one. Both end at the same time, and then one request has all partitions again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The heartbeats of consumer groups (KIP-848), and the list of groups."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """Sends a request about partitions to their leaders, and returns the result of each partition."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """The records and offsets of partitions, from their leaders."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

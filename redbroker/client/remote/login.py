@@ -1,7 +1,5 @@
 """The client's side of a login: SCRAM, PLAIN and OAUTHBEARER. `security/scram.py` shows the messages of SCRAM."""
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import re

@@ -1,7 +1,5 @@
 """Committed offsets, from the coordinator of their group."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

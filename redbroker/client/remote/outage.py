@@ -1,7 +1,5 @@
 """Logs the beginning and the end of an outage. Callers retry in silence, and a change of leaders is no outage."""
 
-from __future__ import annotations
-
 import logging
 
 from redbroker.base.errors import KafkaError

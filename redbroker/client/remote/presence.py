@@ -3,8 +3,6 @@
 All members share one connection, which is only for this. Any worker will do.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@
 Heartbeats, fetches and batches are repeated by their callers, which change them in between.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Awaitable, Callable
 from typing import TypeVar

@@ -1,7 +1,5 @@
 """Where a process connects, and how it logs in: `bootstrap_server` or `kafka://`, and the settings `kafka_…`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

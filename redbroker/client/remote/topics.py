@@ -5,8 +5,6 @@ Kafka's protocol has no notifications. So the topics that the process has asked 
 it. A producer with `preload_topics=False` never does, so its cost does not depend on the number of topics.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ No API returns the outcome of a transaction. But EndTxn can be repeated: until t
 returns the same. So an EndTxn without a result is always repeated before the producer asks for a new epoch.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterable, Sequence
 from functools import partial

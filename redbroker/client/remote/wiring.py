@@ -1,7 +1,5 @@
 """The only file of the client that imports a feature: queues with kafka://, when they are used."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, TypeAlias

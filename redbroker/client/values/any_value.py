@@ -7,8 +7,6 @@
 `to` stores text as it is, for every client. It adds the header if the text would be read as something else.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -64,7 +62,7 @@ def decode_untyped_column(column: Sequence[Any]) -> list[Any]:
     try:
         if max(map(len, column)) <= ITEMS_MAX:
             return list(map(from_json, column))
-    except (TypeError, ValueError):  # one is None, text or broken
+    except TypeError, ValueError:  # one is None, text or broken
         pass
     return list(map(_decode, column))
 

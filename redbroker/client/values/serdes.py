@@ -4,8 +4,6 @@ A topic that the app declares has its own serializers. Everything else is text, 
 change, such as a dataclass or a date, is rejected: later operators would get something else.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol, Self
 

@@ -4,8 +4,6 @@ In a topic they are text, `u42@1700000000000/1700000060000`: key, start and end.
 partition depends only on the key, as in Kafka Streams: all windows of a key are in one partition.
 """
 
-from __future__ import annotations
-
 from typing import Any, Generic, NamedTuple, Self, TypeVar
 
 from redbroker.client.values.serdes import Serde

@@ -1,7 +1,5 @@
 """Where the console of a worker listens: behind the HTTP port, or for `redbroker dev`, on a port of its own."""
 
-from __future__ import annotations
-
 import secrets
 import socket
 from typing import TYPE_CHECKING

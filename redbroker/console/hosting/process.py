@@ -5,8 +5,6 @@ This process owns the listening socket, so connections wait while the console st
     listener ─► first connection ─► python -m redbroker.console ─► accepts it, and all later ones
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ Nothing is collected on the way: the console waits for a slow client, and a clie
 disconnects ends the request in both.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter
@@ -102,7 +100,7 @@ class Proxy:
                         await send(message)
                 finally:
                     disconnect_watcher.cancel()
-        except (OSError, TimeoutError, h11.ProtocolError):
+        except OSError, TimeoutError, h11.ProtocolError:
             if not has_response_started:  # else the client sees an incomplete response
                 response = build_unavailable_response(
                     scope, "The console does not respond. The log of the worker has the reason."

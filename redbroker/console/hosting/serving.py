@@ -1,7 +1,5 @@
 """Serves the console on an open socket, until it is cancelled or has had no user for some time."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

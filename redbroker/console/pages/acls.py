@@ -1,7 +1,5 @@
 """The list of ACLs. Adding and removing them shows first what will change."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode

@@ -1,7 +1,5 @@
 """Who did what: the audit log of all workers, consoles, commands and apps."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import math

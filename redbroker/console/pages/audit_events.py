@@ -1,7 +1,5 @@
 """The events of the audit log: what they are about, what a user may see of them, and their sentences."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The data of charts: columns as uPlot takes them. The first has times in seconds since 1970; null is a gap."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import orjson

@@ -1,7 +1,5 @@
 """The form in which a user corrects the value of a dead letter."""
 
-from __future__ import annotations
-
 import base64
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -3,8 +3,6 @@
 Transaction markers and the messages of aborted transactions have offsets, too, but no consumer receives them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """The dead letters of apps: which topics have some, why messages failed, and each dead letter in full."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any, NamedTuple

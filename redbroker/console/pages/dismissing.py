@@ -3,8 +3,6 @@
 As with resending, a request works for a short time only, and its page sends the next one.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from starlette.routing import Route

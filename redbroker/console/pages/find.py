@@ -3,8 +3,6 @@
 Any other string leads to its trace. The page for unknown addresses offers the similar names.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Callable

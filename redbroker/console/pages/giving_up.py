@@ -1,7 +1,5 @@
 """Gives up the record for which a key waits. Its page first shows what that means."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 

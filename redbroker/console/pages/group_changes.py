@@ -1,7 +1,5 @@
 """Moves or deletes offsets of a group, and deletes groups. Each has a page that first shows what it will change."""
 
-from __future__ import annotations
-
 import re
 from datetime import UTC
 from typing import TYPE_CHECKING, Any
@@ -196,7 +194,7 @@ def _parse_plan(plan_json: str) -> list[Move]:
             )
         if not moves:
             raise ValueError
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise UsageError("The request has no valid plan. Open the page again.") from None
     return moves
 

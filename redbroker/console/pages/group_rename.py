@@ -1,7 +1,5 @@
 """Renames a group. Its page first shows the offsets and the waiting retries that the new name gets."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode

@@ -1,7 +1,5 @@
 """The list of consumer groups, and the page of one group."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Gives up many waiting records, or tries them now. One page asks first, and another shows what has happened."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, cast, get_args
 from urllib.parse import urlencode
 

@@ -1,7 +1,5 @@
 """The most frequent keys among the newest messages of a topic: why one partition has more work than the others."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import TYPE_CHECKING
 

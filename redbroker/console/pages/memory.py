@@ -1,7 +1,5 @@
 """What fills the memory of Redis. Each visit measures it, so the page does not renew itself."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from starlette.routing import Route

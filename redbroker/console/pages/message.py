@@ -1,7 +1,5 @@
 """The page of one message, and the download of its bytes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from starlette.exceptions import HTTPException

@@ -4,8 +4,6 @@ These requests name the messages that the page shows, as in `?message=0:41&messa
 keeps the rows, also those of a search or a live view.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterator

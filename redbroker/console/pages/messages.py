@@ -1,7 +1,5 @@
 """The messages of a topic: the newest ones, those from a position on, those that a search finds, and new ones live."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

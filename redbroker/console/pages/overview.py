@@ -3,8 +3,6 @@
 Each part waits only briefly for Redis, so the page also opens while a server hangs, and names it.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING, Any
 

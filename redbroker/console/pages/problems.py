@@ -1,7 +1,5 @@
 """The buttons of a problem: they dismiss it, or show it again."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Sends a message that a person has written, or an existing one again."""
 
-from __future__ import annotations
-
 import re
 from base64 import b64decode, b64encode
 from binascii import Error as Base64Error

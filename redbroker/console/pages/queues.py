@@ -1,7 +1,5 @@
 """The list of job queues, and the page of each: its functions, sets, schedules and processes, and its jobs."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 

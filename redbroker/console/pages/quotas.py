@@ -1,7 +1,5 @@
 """The list of quotas, and their changes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Runs one message again for one group."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 

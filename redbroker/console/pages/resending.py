@@ -4,8 +4,6 @@ A request works for a short time only. Its page then sends the next one by itsel
 Redis stores which dead letters were sent, so neither a second click nor a reload sends them again.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from functools import partial
@@ -290,7 +288,7 @@ def parse_counts(counts_json: str) -> Counter[str]:
     try:
         counts: Any = orjson.loads(counts_json or "{}")
         return Counter({str(name): int(count) for name, count in counts.items()})
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         return Counter()
 
 

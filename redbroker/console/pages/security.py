@@ -1,7 +1,5 @@
 """What the pages of users, ACLs and quotas share: reading these with a permission, and changing them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

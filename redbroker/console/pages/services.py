@@ -1,7 +1,5 @@
 """The map of the services, with the same facts as tables. The report has only what the user may see."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ An application needs Describe on its group. Its graph and its numbers also need 
 operations, tasks and stores contain those of topics.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any

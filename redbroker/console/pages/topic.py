@@ -1,7 +1,5 @@
 """The pages of one topic: its partitions, configs and groups. `messages.py` has the messages."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING, Any
 

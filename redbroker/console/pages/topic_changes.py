@@ -1,7 +1,5 @@
 """Changes of a topic: add partitions, delete old messages after a preview, or delete the topic."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Any, NamedTuple
 

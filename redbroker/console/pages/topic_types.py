@@ -1,7 +1,5 @@
 """The page of a topic's fields: which service sends each of them, and which group reads it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -3,8 +3,6 @@
 The list shows the newest sample of `history.py`, so it takes no longer with many partitions.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING, Any

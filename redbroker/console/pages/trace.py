@@ -5,8 +5,6 @@ line, because an older record can change what the lines before it say. The conso
 the URL of the next request has the cursor of the search.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, get_args

@@ -1,7 +1,5 @@
 """The list of transactions, the page of one, and its abort."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any

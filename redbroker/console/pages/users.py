@@ -1,7 +1,5 @@
 """The list of users, the page of one user, and their changes. No page contains a password or its hash."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any

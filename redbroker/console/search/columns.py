@@ -3,8 +3,6 @@
 A column is a string in the URL: a path as the search takes it, such as `customer.city`, or `header:NAME`.
 """
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from collections.abc import Iterable, Iterator

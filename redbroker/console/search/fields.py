@@ -1,7 +1,5 @@
 """A search for the messages whose JSON value has a field with some content, also if a schema decodes the value."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Iterator

@@ -4,8 +4,6 @@ A search is fast because it looks at many records at once: `find` runs over the 
 too many records, but never misses one. `matches` then checks the record that it has found.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """What the URL of a message list asks for. It has everything: filters, and the positions where the next part begins."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -150,7 +148,7 @@ def _parse_end_time(typed_time: str) -> str:
     """Return a time in UTC as ISO 8601, with milliseconds. Raise `UsageError` if the string is no time."""
     try:
         moment = datetime.fromtimestamp(parse_time_ms(_add_utc_zone(typed_time), UTC) / 1_000, UTC)
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         raise UsageError("The end is not a time; fix: write it as until=2026-01-31T12:00:00Z.") from None
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 

@@ -10,8 +10,6 @@ a search through millions of messages needs no state in the console.
 The log can only be read forwards. So backwards, a window is a range of offsets that has about the wanted size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from bisect import bisect_right

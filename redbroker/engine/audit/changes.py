@@ -12,8 +12,6 @@ Users, ACLs and quotas have a list of their own (`security.py`), which apps cann
 that wait, but leaves them for a worker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import getpass
@@ -199,6 +197,6 @@ def describe_current_user() -> str:
     """Return who runs this process: the user and the machine. What is not UTF-8 in a name is replaced."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # a container can run with a user id that has no name
+    except KeyError, OSError:  # a container can run with a user id that has no name
         user = str(os.getuid())
     return os.fsencode(f"{user}@{socket.gethostname()}").decode(errors="replace")

@@ -1,7 +1,5 @@
 """What the audit log says about resent or dismissed dead letters, in commands, the console and workers alike."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 
 LISTED_POSITIONS_MAX = 20

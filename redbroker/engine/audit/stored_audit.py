@@ -6,8 +6,6 @@
 not replace rare ones. See docs/internals/decisions/0035-stored-audit-log.md.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import enum

@@ -1,7 +1,5 @@
 """Recognises dead letters and their topics. Such a topic can have any name, so its newest record decides."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 

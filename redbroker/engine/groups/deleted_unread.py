@@ -4,8 +4,6 @@ The counts belong to the cluster, so that they outlast a group whose offsets exp
 loss, or when a user deletes the topic, the group, or its offsets in the topic. `janitor/unread.py` counts.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Collection, Sequence

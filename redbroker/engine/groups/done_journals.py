@@ -1,7 +1,5 @@
 """Stores the journals of done records (`../rules/done_journal.py`): one hash for each group, beside its offsets."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError

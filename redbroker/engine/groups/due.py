@@ -12,8 +12,6 @@ A record is due unless Redis shows one of these reasons:
 Jobs that run are not due either. `due_evidence.py` loads what the decision needs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

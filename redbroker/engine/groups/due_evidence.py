@@ -1,7 +1,5 @@
 """Loads the evidence that a lag is not due (`due.py`). If some cannot be read in time, that lag is due."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -6,8 +6,6 @@ every error that they do not expect from JoinGroup, SyncGroup and Heartbeat. Kaf
 the same way.
 """
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode, KafkaError
 
 STORAGE_ERRORS = frozenset(

@@ -5,8 +5,6 @@ CachedGroup    a group as this process last saw it in Redis
 EventBatch     the group after all events, their responses, and what to write
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

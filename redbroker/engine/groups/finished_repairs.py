@@ -4,8 +4,6 @@ A repair is a record that a user has sent to one group. It stays in its topic wh
 it. Only the offset of the group says that it is finished, so without that offset the group would run it again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

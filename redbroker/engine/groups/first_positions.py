@@ -16,8 +16,6 @@ In `engine.activity`, the part "first_positions" of a group has a `Position` for
 All functions raise KafkaError.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Mapping

@@ -3,8 +3,6 @@
 A group is listed before it is created. Its summary may be out of date for a moment; `Maintenance` corrects it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -37,7 +35,7 @@ class ListedGroup(NamedTuple):
         try:
             fields = orjson.loads(stored_summary)
             return cls(name, fields["type"], fields["protocol_type"], fields["phase"])
-        except (KeyError, TypeError, ValueError):
+        except KeyError, TypeError, ValueError:
             return cls(name, "unknown", "", "Unknown")
 
 

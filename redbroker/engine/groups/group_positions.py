@@ -1,7 +1,5 @@
 """Loads the position of a group (`../rules/group_position.py`) from its commit, in Redis or through the Kafka port."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Protocol
 

@@ -3,8 +3,6 @@
 `Groups` loads, changes and stores groups of every type in the same way. `docs/internals/design.md` lists the steps.
 """
 
-from __future__ import annotations
-
 import contextlib
 import zlib
 from collections.abc import Callable, Mapping
@@ -146,7 +144,7 @@ def unpack(stored: bytes | None) -> Group | None:
         return GROUP_TYPES[value["type"]].from_json(value)
     except LaterValue as unknown:
         return LaterGroup(value["type"], str(unknown), other_type=False)
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         return LaterGroup("unknown", "an unknown form", other_type=False)
 
 

@@ -12,8 +12,6 @@ Each write stores the whole group, and each handler of a pod is a member. So the
 A delayed request (JoinGroup until all members have joined, SyncGroup until the leader's) waits on the channel `wake`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -16,8 +16,6 @@ finished, and of delayed records that are due. If it has not begun to read a par
 Not all of a lag is work that waits: `due.py` decides which part is.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Container, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The values that `lag.py` computes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Literal, NamedTuple
 

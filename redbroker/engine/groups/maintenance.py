@@ -11,8 +11,6 @@ join, to sync, to revoke partitions) are extended by the time of the pause: see 
 A check comes some milliseconds after the end of a session. A request in between waits for it: `Maintenance.catch_up`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

@@ -5,8 +5,6 @@ nothing in another topic with the same name: after a topic is deleted, its commi
 `Maintenance` deletes such entries. A later version may append more, which the next commit of this version removes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
@@ -320,7 +318,7 @@ def parse_entry(entry: bytes) -> Sequence[Any]:
     try:
         offset, epoch, metadata, commit_ms, *optional_values = orjson.loads(entry)
         return int(offset), int(epoch), metadata, int(commit_ms), *optional_values
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise make_later_version_error("A committed offset of the group has an unknown form") from None
 
 

@@ -1,7 +1,5 @@
 """Offsets that a transaction commits: they are pending until it ends (KIP-98, KIP-447)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 `engine/rules/presence.py` has the rule, and `lua/presence.lua` describes the data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -9,8 +9,6 @@ offsets of the old name in that topic are marked as `FOLLOWS`, so that name may 
 field of the hash, a link looks like a rename that has ended.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple, NotRequired, TypedDict

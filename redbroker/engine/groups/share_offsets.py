@@ -3,8 +3,6 @@
 This progress is in the slots of the partitions (`engine/shares/`). The group has the names of their topics.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import TYPE_CHECKING
 

@@ -6,8 +6,6 @@
 The two are in different slots. So each change schedules a check soon after it, and only the hash decides.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

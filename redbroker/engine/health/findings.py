@@ -1,7 +1,5 @@
 """A finding of a check, as `redbroker doctor` and the start of a process report it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal
 

@@ -4,8 +4,6 @@ Each process reports what it knows (log/loss_watch.py), so one truncation can ha
 counts. A reader keeps the largest. The entries are in the sorted set `losses` (keys.py).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """The memory that the keys of a partition take in Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Tracks an outage of the storage: since when it lasts, why, and when it is time to say so again."""
 
-from __future__ import annotations
-
 import time
 
 from redbroker.base.errors import KafkaError

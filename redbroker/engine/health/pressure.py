@@ -16,8 +16,6 @@ With a `volatile-…` policy, what Redis can evict does not count: a cache is al
 Each worker checks each master. With hundreds of workers, they do so less often while no master can fill up meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

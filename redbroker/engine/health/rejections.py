@@ -1,7 +1,5 @@
 """Why a Redis master rejects all writes: the reasons, and what helps. `Storage.rejections` finds them."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

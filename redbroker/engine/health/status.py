@@ -4,8 +4,6 @@ Reads many partitions in few round trips, and changes nothing. Unlike `Log.bound
 per partition. If something cannot be read (Redis is unreachable, the topic is deleted), its result is None.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Mapping, Sequence

@@ -5,8 +5,6 @@ append without creating the key of the log. So a partition is unwritten if a who
 a new partition, and no other. Whatever this does not prove is left to the caller, who then reads the partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """The aborted transactions of a partition, by which a compaction finds their records."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ A sweep is repeated, and not made once at the deletion, because a request that i
 Groups and transactional ids leave their caches when their lists are read: see `refresh_list` of each.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 

@@ -27,8 +27,6 @@ Records of aborted transactions are removed, and so are the markers that end tra
 consumers can read them without a marker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

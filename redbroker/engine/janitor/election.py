@@ -8,8 +8,6 @@ A process can only stand in for others if it does the same. So those with other 
 of their own, and so do those of a Redis user that lacks a permission.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

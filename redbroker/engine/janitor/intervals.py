@@ -1,7 +1,5 @@
 """When the rounds of the janitor are due. They come sooner while memory is short."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

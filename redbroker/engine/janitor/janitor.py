@@ -10,8 +10,6 @@ Two workers may believe that they lead the same partition. This does no harm. If
 the next leader starts the compaction again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -10,8 +10,6 @@ partitions of this process. Each has one task:
 So an idle partition costs the same, however many events wait there.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """How far other groups have read the topic of a queue. The finished jobs that they have not read are kept for them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.errors import ErrorCode, KafkaError, value_or_raise

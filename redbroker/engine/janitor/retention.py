@@ -9,8 +9,6 @@ If batches have expired, a first call only says so. Then `unread.py` counts what
 second call deletes no more than those batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

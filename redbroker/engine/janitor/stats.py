@@ -1,7 +1,5 @@
 """What the janitor of one process has done so far. The metrics read it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

@@ -8,8 +8,6 @@ It also counts the open dead letters among them, and the records that are due fo
 No failure here holds up a deletion, because Redis must not fill up.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 from functools import partial

@@ -18,8 +18,6 @@ error, librdkafka begins a new epoch and sends again what may be stored already.
 worker has stopped, because that worker may still have sent the earlier batch to Redis.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial

@@ -4,8 +4,6 @@ The transaction is then open again, and is usually aborted. No offset shows that
 its markers are. So after each new leader epoch, the last transaction of each producer before it is read.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -6,8 +6,6 @@ shrink (images, encrypted or compressed values) the next 4 are stored uncompress
 The codec is gzip, because it is the only one that every Kafka client reads without another package.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from redbroker.wire.compression import CODEC_NAMES

@@ -4,8 +4,6 @@ The states are two fields in the state of a partition, so they are deleted with 
 dead letters, also the dismissed ones. So a process of 0.8, which knows only that field, leaves them out, too.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Literal, NamedTuple

@@ -7,8 +7,6 @@ An event waits in the slot of its partition, in the keys of delayed jobs. One sc
 appended once, whatever fails. janitor/movers.py decides who calls that script, and when.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Sequence

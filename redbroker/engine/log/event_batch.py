@@ -1,7 +1,5 @@
 """Builds the batch in which a delayed event waits: one record, no producer id, and its due time as the timestamp."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.engine.log.compression import AutoCompression, build_compressed_batch

@@ -10,8 +10,6 @@ Pub/sub can lose messages, so a published batch is only a shortcut. It is used i
 last read, in the same topic and leader epoch. In all other cases, Redis is asked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 

@@ -7,8 +7,6 @@ Log.follow ── all readers are at the end of their logs, and a subscription r
                 └─ anything else        ─► done(None)          the caller reads with `Log.read`
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING

@@ -9,8 +9,6 @@ it takes one round trip. An error of one partition is a `KafkaError` at its inde
     wait   ── sharded pub/sub: each append publishes the new log end, and readers wake when the high watermark is there
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -13,8 +13,6 @@ runs only in processes that are connected to Redis, and sends no request until i
 reports to a sender instead, about its own records, also if it is idle or uses `kafka://`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

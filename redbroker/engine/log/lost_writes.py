@@ -17,8 +17,6 @@ An idle process asks none, because a restart or a failover wakes it (engine/idle
 Delayed jobs and events have no offsets yet. They are looked up if the partition has a new epoch (`DelayedWrites`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -3,8 +3,6 @@
 `0-16 18-18` contains the offsets 0 to 16, and 18. Records that are resent in their order need only one range.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from typing import TYPE_CHECKING
 

@@ -5,8 +5,6 @@ written. The table of epochs is short, with one row per failover, and it is only
 the current epoch. If that has changed, the table is loaded again and the read is repeated.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple

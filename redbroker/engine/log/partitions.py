@@ -4,8 +4,6 @@ Each read first sends `read_state.lua`, which returns log start, log end and lea
 for the next read. If a partition has no log because its creator failed before opening it, the first user opens it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

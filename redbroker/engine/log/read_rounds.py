@@ -4,8 +4,6 @@ Replies arrive in order, so each command of this process waits for all records t
 about `PARTS_AT_ONCE` times `PART_BYTES` per master, however many consumers catch up. Small rounds need no turn.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

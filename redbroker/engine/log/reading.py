@@ -17,8 +17,6 @@ A Fetch of many partitions first sends the requests of all, so that they share o
 replies (`read_rounds.py`). All calls use `fail_fast`: a master that hangs delays only the reads of its own partitions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

@@ -14,8 +14,6 @@ receive, however many batches it has.
 The oldest runs of all partitions are deleted if they need too much memory, or after `KEPT_S`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from array import array
 from bisect import bisect_right

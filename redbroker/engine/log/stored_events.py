@@ -4,8 +4,6 @@ lost_writes.py asks for them after a restart or a failover, and warns. Such a fa
 So nothing is lost if the partition knows the last call of each sender, and each call has found the one before it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

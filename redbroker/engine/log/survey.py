@@ -5,8 +5,6 @@ leader epoch after a failover, and lets replicas confirm the end. A survey reads
 calls `Log.bounds` only if that state is missing, is not confirmed, or lacks records that were seen before.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple

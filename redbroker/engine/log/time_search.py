@@ -1,7 +1,5 @@
 """Finds records of a partition by their timestamps, in Redis and in the bucket."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Finds records by timestamp inside batches. ListOffsets returns the record, not the end of its batch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from redbroker.engine.log.partitions import StoredBatch, TimedOffset

@@ -18,8 +18,6 @@ Other workers use it from there, also when no replica is left.
 If too few replicas are in sync, the high watermark stands still and readers wait, as in Kafka.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Sequence

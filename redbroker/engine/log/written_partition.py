@@ -1,7 +1,5 @@
 """What a process has written to one partition, and what a failover has taken of it. See lost_writes.py."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from typing import TYPE_CHECKING, NamedTuple, Protocol

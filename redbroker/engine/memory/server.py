@@ -14,8 +14,6 @@ The scripts do not go through the EVAL of fakeredis. It compiles a script at eac
 stand-ins, and an environment variable can select another version of Lua.
 """
 
-from __future__ import annotations
-
 import contextlib
 import re
 import struct

@@ -5,8 +5,6 @@ arrive in the next iteration of the event loop. The caller provides the clock; a
 `MemoryNotifications.wake_after_clock_change`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

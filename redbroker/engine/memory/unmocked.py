@@ -3,8 +3,6 @@
 Tests of services often replace `redis.Redis` by a mock. fakeredis would derive its classes from it, or call it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 from collections.abc import Iterator

@@ -9,8 +9,6 @@ settings of the engine, which all its parts share. So a part reads such a settin
 the value.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Protocol
 

@@ -4,8 +4,6 @@ Up to the limit of a list, any client may add to it. Then there is a reserve for
 Only then are the creators counted. Older workers do not store them, and the SDK does not use the reserve.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

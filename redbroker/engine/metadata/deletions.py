@@ -4,8 +4,6 @@
 removes the note. If it dies before that, or a Redis master is unreachable, another worker finishes the deletion.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING

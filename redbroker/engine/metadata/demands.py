@@ -5,8 +5,6 @@ read only totals, and assume that all others whose clients do not wait need the 
 its fair part, it gets less. Then its clients wait, and the others see that.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

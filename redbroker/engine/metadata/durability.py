@@ -8,8 +8,6 @@ Groups, committed offsets and metadata have no topic config. As for Kafka's inte
 `min.insync.replicas` applies to them.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ A client that uses a feature may send its requests to any worker. So during a ro
 until the last worker of an older version is gone. Each worker publishes its levels when it registers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from redbroker.engine.metadata.level import FEATURE, LEVEL

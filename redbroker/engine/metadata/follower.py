@@ -5,8 +5,6 @@ its position in the journal to this script, and gets the new position and what h
 all changes since then, everything is read: it was trimmed, or Redis has come back older or empty.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from abc import ABC, abstractmethod

@@ -8,8 +8,6 @@ A process does not start if the data need a higher level (lib/too_old.lua). One 
 an error, and sends no more commands to Redis. Otherwise it would continue to read and delete by outdated rules.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.engine.scripts import script

@@ -6,8 +6,6 @@ Older workers and apps do not note their changes, and a failover can undo some. 
 differs from that of the copy, and as often as `whole_list_s` allows. In a small cluster, that is each time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

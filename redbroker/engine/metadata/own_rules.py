@@ -4,8 +4,6 @@ Such a process logs where they belong, and stores them in Redis while it runs, s
 processes store nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Collection, Mapping

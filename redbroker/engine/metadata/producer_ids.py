@@ -1,7 +1,5 @@
 """Unique ids for idempotent and transactional producers, without asking Redis."""
 
-from __future__ import annotations
-
 import secrets
 import time
 

@@ -3,8 +3,6 @@
 Every process computes the same owner for a key. When a worker leaves, only its own keys move.
 """
 
-from __future__ import annotations
-
 import hashlib
 from array import array
 from collections.abc import Iterable

@@ -7,8 +7,6 @@ While Redis is unreachable, the last known ones stay in use.
 The keys begin with `<key_prefix>-security`, so that the Redis user of an app needs no permission to read them.
 """
 
-from __future__ import annotations
-
 import logging
 import secrets
 from collections.abc import Callable, Collection, Mapping

@@ -1,7 +1,5 @@
 """A topic: its name, id, partitions and configs."""
 
-from __future__ import annotations
-
 import re
 import uuid
 from collections.abc import Mapping
@@ -214,7 +212,7 @@ def unpack_topic(name: str, stored: bytes, defaults: Mapping[str, str] | None) -
             defaults=defaults,
             has_delayed_events=bool(value.get("delayed_events")),
         )
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         raise KafkaError(
             ErrorCode.UNSUPPORTED_VERSION,
             f"Topic {name} has a form that only a later version of RedBroker knows, or it is damaged. fix: update this"

@@ -1,7 +1,5 @@
 """The topics as this process has last read them from Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@ one small call.
 A topic that is deleted and created again gets a new id.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -13,8 +13,6 @@ Therefore a new listener can be added to one worker after the other. In Kafka, p
 unavailable (LISTENER_NOT_FOUND).
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets
@@ -587,7 +585,7 @@ def _unpack_readable(workers: Iterable[bytes]) -> Iterator[Worker]:
     for stored in workers:
         try:
             yield _unpack(stored)
-        except (AttributeError, KeyError, TypeError, ValueError):
+        except AttributeError, KeyError, TypeError, ValueError:
             log.error(make_later_version_error("A worker has registered in an unknown form").message)
 
 

@@ -22,8 +22,6 @@ lost.
 WAITAOF is not used: with `appendfsync everysec` it confirms too early, and with a replica it takes a second.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Iterable, Sequence

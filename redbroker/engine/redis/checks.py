@@ -4,8 +4,6 @@ A risk can lose acknowledged records; with the setting `strict`, it stops a work
 All functions are pure. `inspection.py` reads the settings from the servers.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Commands on their way to Redis. A command is also the future of its reply."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable
 from typing import Any

@@ -6,8 +6,6 @@ All commands of one event loop iteration are sent in one write. Replies have the
     caller <- command.receive(reply) <- hiredis.Reader <----------- socket
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

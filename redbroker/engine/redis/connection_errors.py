@@ -1,7 +1,5 @@
 """Reports why a server does not serve a new connection: in its own words, with a fix, and without the password."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import hiredis

@@ -4,8 +4,6 @@ Such logins expire, so the provider is asked again and again. If it fails or blo
 messages of its errors are not logged, because they can contain a token.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

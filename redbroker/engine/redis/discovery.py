@@ -5,8 +5,6 @@ highest configuration epoch is used, so a node that has missed a failover does n
 are no epochs: two masters are an error, because one of them lacks the newer records.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -182,7 +180,7 @@ async def is_connected_replica(address: Address | None, access: Access) -> bool:
         return False
     try:
         info = await read_info(address, access, "replication", CLIENT_TIMEOUT_S)
-    except (OSError, KafkaError):
+    except OSError, KafkaError:
         return False
     return info.get("master_link_status") == "up"
 

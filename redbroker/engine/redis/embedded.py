@@ -27,8 +27,6 @@ advance, other sizes of glibc's caches, and rarer garbage collection in Lua.
 Huge pages avoid page faults, but need 20 % more CPU time on a virtual machine, whose host must provide them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import hashlib
@@ -385,7 +383,7 @@ async def _open_presence(socket: Path) -> Connection | None:
             on_error.pop_all()  # success: keep the connection open
     except TimeoutError:  # a subclass of OSError, which the next clause would hide
         raise
-    except (OSError, CommandRejected):
+    except OSError, CommandRejected:
         return None
     return presence
 

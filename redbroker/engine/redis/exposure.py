@@ -3,8 +3,6 @@
 Only `redbroker doctor` runs these checks. None of them needs CONFIG or ACL, which managed services forbid.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterable, Mapping
@@ -127,7 +125,7 @@ async def accepts_anyone(address: Address, access: Access) -> bool:
     anonymous = replace(access, username="", password="", password_file=None, credentials=None, database=0)
     try:
         await ask(address, anonymous, ("PING",), timeout_s=TIMEOUT_S)
-    except (OSError, KafkaError):
+    except OSError, KafkaError:
         return False
     return True
 

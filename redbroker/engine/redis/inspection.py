@@ -1,7 +1,5 @@
 """Reads the settings of all Redis servers, and checks them with the rules of `checks.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
@@ -300,7 +298,7 @@ async def _check_replica_memory(
     """Ask a replica how much memory it uses, and return findings about it. An unreachable one has none."""
     try:
         (reply,) = await ask(address, access, ("INFO", "memory"), timeout_s=REPLICA_TIMEOUT_S)
-    except (OSError, KafkaError):
+    except OSError, KafkaError:
         return ()  # `inspect` reports it
     return _check_server_memory(str(address), reply, settings, evictable_bytes, is_replica=True)
 

@@ -7,8 +7,6 @@ none. Other users of the machine cannot read it.
     /tmp/redbroker-UID-PORT.password  a link to it for each voter, while the cluster runs
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import secrets

@@ -3,8 +3,6 @@
 Connections with subscriptions cannot do that. The server closes them, and they are opened again at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

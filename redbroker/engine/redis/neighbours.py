@@ -5,8 +5,6 @@ each check. Redis may evict the large ones first, so the sample is repeated when
 If the Redis user may not measure the keys of others, most data outside partitions count as theirs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

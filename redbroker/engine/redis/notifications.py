@@ -4,8 +4,6 @@ There is one connection per master (`subscriber.py`). A subscription ends `wait_
 slot moves to another master or a connection is lost, its channels are subscribed at the present master.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -8,8 +8,6 @@ Apps that use the SDK cannot. For these two, CONFIG GET is not allowed, because 
 server. Voters select masters: they need it, and other powerful commands, but read no records.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple, cast

@@ -18,8 +18,6 @@ for that long. So a node that hangs delays only reads of its own partitions. If 
 next `storage_timeout_ms`, reads wait for it twice as long as it took. Otherwise each would fail just before its reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import ssl

@@ -3,8 +3,6 @@
 The umask of a shell lets others read new files, and a data folder can be older than the server.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import stat

@@ -4,8 +4,6 @@
 before Redis rejects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 from collections.abc import Callable, Mapping, Sequence

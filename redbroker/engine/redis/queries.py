@@ -1,7 +1,5 @@
 """Sends a few commands to one server over a new connection: to a replica, a Sentinel, or an unknown server."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from typing import Any

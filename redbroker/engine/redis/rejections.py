@@ -1,7 +1,5 @@
 """Asks each master whether it accepts writes. Nothing is written, and no permission of an administrator is needed."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Collection, Mapping

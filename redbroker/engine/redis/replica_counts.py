@@ -14,8 +14,6 @@ count only while they are connected.
 The setting `replicas` replaces all of this.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ acks=all recognises replicas by these addresses. They differ behind NAT, and if 
 its master. Then acks=all counts all clients that replicate, as WAIT does.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

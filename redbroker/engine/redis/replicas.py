@@ -12,8 +12,6 @@ a connection that closes in this iteration is counted and not listed. If fewer a
 decides.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from itertools import chain, product

@@ -14,8 +14,6 @@ can promote a replica that has left. So it is asked again if the others have ack
 master may have been isolated meanwhile, and they still follow it for a moment when it is back.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Sequence
@@ -198,7 +196,7 @@ class ReplicasInSync:
             info = await read_info(address, self._access, "replication", CLIENT_TIMEOUT_S)
         except ConnectionRefusedError:
             return 0.0
-        except (TimeoutError, ConnectionError, KafkaError):  # it is busy, is being promoted, or rejects this user
+        except TimeoutError, ConnectionError, KafkaError:  # it is busy, is being promoted, or rejects this user
             return max(SLOW_S, previous_grace_s)
         except OSError:
             return 0.0

@@ -4,8 +4,6 @@ The first word of a Redis error is its code. The text behind it differs between 
 error as the code.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

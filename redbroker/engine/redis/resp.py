@@ -4,8 +4,6 @@ Small arguments are joined to one bytes object. An argument of `LARGE_ARGUMENT_B
 is never copied: it stays a segment of its own until the transport writes it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from redbroker.engine.scripts import Script

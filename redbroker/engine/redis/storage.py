@@ -11,8 +11,6 @@ slot stay in order meanwhile (see `RetryQueue`), unless Redis rejects one and ru
 This module only encodes and submits commands. `routing/` follows the topology, and handles the errors.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass

@@ -9,8 +9,6 @@
 It never reconnects. It reports a lost connection once, and `RedisNotifications` subscribes its channels elsewhere.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Iterable

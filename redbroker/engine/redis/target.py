@@ -13,8 +13,6 @@ Passwords can also be in files, or come from a `credential_provider`. They are r
 password needs no restart.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -4,8 +4,6 @@ Some clusters and Sentinels report the IP addresses of their servers, but the ce
 certificate must be valid for a host of `storage_url`.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import ssl
@@ -132,7 +130,7 @@ class StorageTls:
             try:
                 if _apply_option(context, name, value):
                     self.weakened_by.add(name)
-            except (OSError, ValueError, KeyError, TypeError):
+            except OSError, ValueError, KeyError, TypeError:
                 choices = ": write required or none" if name == "ssl_cert_reqs" else ""
                 raise build_url_error(f"storage_url has a wrong value of {name}{choices}.") from None
         if not self._verify:

@@ -1,7 +1,5 @@
 """The masters and their replicas, as CLUSTER SLOTS, CLUSTER SHARDS and CLUSTER NODES report them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,7 +1,5 @@
 """The options of `storage_url`: our own, and those of redis-py, valkey-py and Celery."""
 
-from __future__ import annotations
-
 import functools
 import logging
 import re

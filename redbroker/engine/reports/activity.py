@@ -5,8 +5,6 @@ The other modules of this folder, and `features/jobs/storage/activity.py`, read 
 No job depends on it. So it has limits, expires, is not stored while Redis is too full, and a failover may lose it.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple

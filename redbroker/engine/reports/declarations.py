@@ -7,8 +7,6 @@
 `app/hosting/declarer.py` stores them. docs/internals/decisions/0056-declarations.md says which of them count.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple

@@ -7,8 +7,6 @@ Keys also wait while their partition moves to another member. So a member keeps 
 under its id with `FORMER_SUFFIX`. The commits of the group show whether these still wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -5,8 +5,6 @@ that it names chooses its own keys, so a request reaches those that no report li
 its key report, under its id with `ANSWERS_SUFFIX`, as JSON: {request id: [the fields of an Answer]}.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Literal, NamedTuple
 

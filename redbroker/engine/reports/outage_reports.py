@@ -5,8 +5,6 @@ id. It stores the report again every `REFRESH_S`. A report counts only while it 
 so a process that has died or recovered shows no outage, even if it could not delete its report.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

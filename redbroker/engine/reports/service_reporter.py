@@ -1,7 +1,5 @@
 """Turns the counters of a process into its reports for the map of services: when they change, and otherwise rarely."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@
 A process of the SDK reports about itself, and a worker about its Kafka clients (`service_reporter.py`).
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, get_args

@@ -1,7 +1,5 @@
 """Starts and stops the maintenance in this process: workers maintain, and without them, the elected process."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The role that looks after the data of all teams. Each worker has it; without workers, the elected process."""
 
-from __future__ import annotations
-
 import contextlib
 from functools import cached_property
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ the elected process  all
 a sender             those of its topics, while all workers are too old: then no process is elected
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The role of a process that reads: groups, their offsets, and transactions, which can contain offsets."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The role that every process has: metadata, the log, and delayed records."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, cast

@@ -4,8 +4,6 @@ A change of members, subscriptions or topics increases the group epoch, and lead
 member reaches it with its own heartbeats.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Set
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar

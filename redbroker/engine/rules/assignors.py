@@ -12,8 +12,6 @@ last target. Each partition gets exactly one of the topic's subscribers. Equal a
   the others by member id. So topics with equal subscribers and numbers of partitions are co-partitioned.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -26,8 +26,6 @@ The rules are those of Kafka 4. Three more are needed because any worker can ser
 * A delayed request is applied again with the same event, so every event must be idempotent.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import replace

@@ -4,8 +4,6 @@ There is no leader, because the server assigns. JoinGroup returns at once, and t
 a new assignment, REBALANCE_IN_PROGRESS makes the member join again. Cooperative members continue to read meanwhile.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any

@@ -3,8 +3,6 @@
 `protocols` and `assignment` contain bytes that only clients decode.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

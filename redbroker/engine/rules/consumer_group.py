@@ -18,8 +18,6 @@ Errors: UNKNOWN_MEMBER_ID, FENCED_MEMBER_EPOCH, FENCED_INSTANCE_ID, UNRELEASED_I
 INVALID_REGULAR_EXPRESSION, and GROUP_ID_NOT_FOUND if a classic group cannot be converted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any

@@ -7,8 +7,6 @@ Each owner of a partition begins a journal of its own, and no entry is ever chan
 partition cannot harm the next one. If Redis loses entries, the earlier ones still make a true note, which says less.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 import zlib

@@ -10,8 +10,6 @@ Clients that do not know the note read all records from the committed offset aga
 If many records wait, the note is in a journal instead: `done_journal.py`. Readers use `group_position.py` for both.
 """
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import itertools

@@ -6,8 +6,6 @@
 response is a dataclass, a `KafkaError` (returned, not raised), None, or `Delayed`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, ClassVar, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """The position of a group in a partition: its committed offset, and what is done beyond it. There is no I/O here."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

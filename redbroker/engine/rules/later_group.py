@@ -3,8 +3,6 @@
 It stays as it is. Only requests for this group fail.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any

@@ -4,8 +4,6 @@ A member sends it once, when it joins, and the group stores it. No assignment de
 client id, which selects quotas, and not the member id, which has at most 36 characters in a share group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

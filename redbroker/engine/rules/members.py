@@ -1,7 +1,5 @@
 """What consumer groups (KIP-848) and streams groups (KIP-1071) do alike: they find members, and check deadlines."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Protocol, Self, TypeVar
 

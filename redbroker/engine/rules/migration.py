@@ -11,8 +11,6 @@ Any event can change the protocol, so `step` handles all events of consumer grou
 and `classic_members.py`.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 

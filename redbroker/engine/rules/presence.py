@@ -7,8 +7,6 @@ Redis begins a new *era* of a group whenever a living member turns out to have l
 have checked in the current era count as absent: the others may have lost their connections in the same way.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """What a producer knows of the rules of transactions. Only their coordinator needs the state machine."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from redbroker.base.errors import ErrorCode

@@ -1,7 +1,5 @@
 """Computes with sorted ranges of offsets, and packs them into few bytes. A range is its start and its exclusive end."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -10,8 +10,6 @@ A partition is assigned to its new member only after the old one has revoked it.
 member that does not revoke within its rebalance timeout is removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -5,8 +5,6 @@ them. Every version waits for partitions that another member has, so this also h
 renames. The placeholders of one new name have the same partitions. They leave and expire as other members do.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, ClassVar
 

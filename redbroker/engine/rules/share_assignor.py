@@ -7,8 +7,6 @@ If all members subscribe to the same topics, these are assigned together. Otherw
 * Members keep their partitions if this allows it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 

@@ -14,8 +14,6 @@ epoch is also accepted, because the response with the newer epoch may have been 
 Errors: UNKNOWN_MEMBER_ID, FENCED_MEMBER_EPOCH, GROUP_MAX_SIZE_REACHED, NON_EMPTY_GROUP, GROUP_ID_NOT_FOUND.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any

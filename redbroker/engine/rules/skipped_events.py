@@ -14,8 +14,6 @@ A ledger also counts the records that were dropped for other reasons, for the li
 it says which records `auto_offset_reset` must not skip: `ResetLimit`.
 """
 
-from __future__ import annotations
-
 import json
 import zlib
 from collections.abc import Callable, Iterable, Mapping
@@ -306,7 +304,7 @@ def parse_ledger(metadata: str) -> Ledger:
         cursors = {range_id: Cursor(int(row[0]), int(row[1])) for range_id, row in cursor_rows.items()}
         ranges = [_parse_range(row) for row in rows]
         return Ledger(ranges, overflow, cursors, _parse_drops(further), _parse_reset_limit(further))
-    except (ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError):
+    except ArithmeticError, AttributeError, LookupError, RecursionError, TypeError, ValueError:
         return Ledger()
 
 

@@ -4,8 +4,6 @@ Patterns are those of RE2 (KIP-848) and match the whole name. RE2 takes linear t
 block the worker with one. The length and the memory of a pattern are limited.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Set
 from functools import lru_cache
 from types import MappingProxyType

@@ -7,8 +7,6 @@ session of a reader expires, it may have crashed, and its topics are not left ei
 A group whose processes read one topic each stores nothing. No assignment depends on this.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, NamedTuple
 

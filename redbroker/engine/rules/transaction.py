@@ -18,8 +18,6 @@ Clients have two protocols. With the first, an epoch changes only in InitProduce
 end of a transaction returns a new epoch: `End.bumps`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from types import MappingProxyType

@@ -10,8 +10,6 @@ A job queue can name any topic in `queue.dlq`. Unless Kafka's rules admit that t
 write to it, and the name must be trusted. Otherwise the jobs stay for another caller.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

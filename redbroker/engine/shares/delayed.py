@@ -9,8 +9,6 @@ there: the members of share groups know when the next one is due. Without a memb
 Records that are appended again and again are in features/jobs/storage/schedules.py.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Sequence
 from functools import lru_cache

@@ -13,8 +13,6 @@ only one of them asks for it. Other processes ask for it, too. A process that co
 moment first, so that many idle processes do not send a request for each record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

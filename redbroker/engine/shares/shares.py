@@ -8,8 +8,6 @@ any worker can continue where another one stopped, and a lock ends by itself. So
 during an acquisition, and the member does not know what it has locked. `lua/lib/share_ranges.lua` draws the data.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

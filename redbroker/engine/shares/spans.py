@@ -3,8 +3,6 @@
 There is no I/O here. A span is what one read has returned; a range is a run of records that were locked together.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from operator import attrgetter

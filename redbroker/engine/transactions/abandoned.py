@@ -4,8 +4,6 @@ This happens only if Redis has lost a marker: without replicas, or if it was res
 Consumers with read_committed would otherwise wait for ever.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from typing import TYPE_CHECKING

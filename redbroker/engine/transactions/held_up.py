@@ -8,8 +8,6 @@ A consumer may not wait for so long, or come only later. So each process also wa
 written in transactions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -9,8 +9,6 @@ uses. Two processes that maintain the same id do no harm, because every change i
 An id is checked when its transaction could be overdue, not more often. See outages.py for what moves a deadline.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

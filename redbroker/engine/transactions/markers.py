@@ -4,8 +4,6 @@ All calls leave in one pipeline per Redis master, so it takes one round trip. A 
 a partition that has it already, or a later transaction of the same producer, does nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Coroutine, Sequence

@@ -4,8 +4,6 @@ The transactional id is made from group and member. So when the session of a mem
 aborted at once. Otherwise consumers would wait for it until its time-out.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@ Every second, each master returns its time; in a large cluster, less often. A ga
 Redis did not respond, this process was paused, or the clock of the server jumped. All times are those of the servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from functools import partial

@@ -17,8 +17,6 @@ A transaction begins only after all markers of the one before are stored. `Compl
 next event of the transactional id stores it, or `_flush_completed` after a moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging
@@ -107,7 +105,7 @@ def unpack(value: bytes) -> Transaction | None:
     """
     try:
         return Transaction.from_json(orjson.loads(value)) if value else None
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         return Transaction(ProducerEpoch(-1, -1), timeout_ms=60_000, state="Unknown")
 
 

@@ -5,8 +5,6 @@ number, because other workers serve the same transactional id. Then the partitio
 more with the current number.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial

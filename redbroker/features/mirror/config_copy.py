@@ -1,7 +1,5 @@
 """Copies the configs of topics, and later their changes."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -4,8 +4,6 @@ Each copied entry has a mark, which the first commit of a consumer removes. So t
 have committed here, also after it was restarted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping

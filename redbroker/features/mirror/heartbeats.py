@@ -5,8 +5,6 @@
 This is only a hint. `claim_log.lua` decides which mirror can append.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Counts the records that only Kafka has."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

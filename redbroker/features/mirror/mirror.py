@@ -8,8 +8,6 @@ Each process that runs these is a mirror. If there are several, the newest one c
 mirror keeps renewing a heartbeat (`MirrorSigns`) for each of its topics, so the others see when they must take over.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

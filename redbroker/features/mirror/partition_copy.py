@@ -10,8 +10,6 @@ The batches are those of an idempotent producer whose sequence numbers are the o
 log end, and each one once. `claim` also stops other mirrors of the partition (`claim_log.lua`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -8,8 +8,6 @@ A suspended partition is not read, and does not delay the others. Its records th
 it continues at its log end.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

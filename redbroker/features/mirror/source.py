@@ -3,8 +3,6 @@
 librdkafka reads them, with every kind of TLS and login that Kafka has. Its calls block, so they run in threads.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import warnings
@@ -194,7 +192,7 @@ class Source:
             if error is None:
                 try:
                     headers = message.headers() or ()
-                except (SystemError, UnicodeDecodeError):
+                except SystemError, UnicodeDecodeError:
                     position = format_record_position(*partition, message.offset())
                     reason = f"record {position} has a header whose name is not UTF-8"
                     polled.errors[partition] = KafkaError(ErrorCode.INVALID_RECORD, reason)

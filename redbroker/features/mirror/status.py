@@ -1,7 +1,5 @@
 """Compares Kafka with its mirror, and lets a group return to Kafka."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Literal, TypedDict
 

@@ -1,7 +1,5 @@
 """Counts the rows of the outbox, for `health`, and for the relay to know what a read of the table costs."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from redbroker.features.outbox.origins import VisibleRows

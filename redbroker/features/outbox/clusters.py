@@ -1,7 +1,5 @@
 """Describes the cluster to which a process sends, and decides what its relay may do with a table. Nothing is stored."""
 
-from __future__ import annotations
-
 import re
 import socket
 from typing import TYPE_CHECKING, Literal, NamedTuple

@@ -3,8 +3,6 @@
 `dialects` describes how statements are written.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Asks the databases of an app whether they can serve."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

@@ -8,8 +8,6 @@ Relays up to 0.11 know no delayed events. The row looks to them like a job of a 
 leave it to another relay: see `handover.py`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 PREFIX = '{"due_ms": "'

@@ -3,8 +3,6 @@
 Statements have `?` for an argument, `IN ?` for a list, and `NOW_MS` for the time of the database.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import itertools

@@ -4,8 +4,6 @@ An event is sent only when the one before it with the same key is stored. So the
 relays. A key is busy from its read until the table shows its outcome. Reads skip busy keys, and need not wait for them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import Counter, defaultdict, deque

@@ -8,8 +8,6 @@ topic:NAME    1 if a relay of 0.8 has sent events to this topic, else 0. It is s
               because the records do not show their relay's version
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import TYPE_CHECKING

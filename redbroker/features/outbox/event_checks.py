@@ -1,7 +1,5 @@
 """Checks an event in `add` as `send` would, without asking a server. A rejected row delays later ones of its key."""
 
-from __future__ import annotations
-
 import functools
 import json
 import logging

@@ -1,7 +1,5 @@
 """Turns a record or a job into a row of the outbox, without any server, and sends such a row."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

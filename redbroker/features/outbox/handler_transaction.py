@@ -8,8 +8,6 @@ commit by the handler: see `transaction_guard`. SQLite cannot, so there the row 
 Its write lock keeps other transactions away meanwhile.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import inspect

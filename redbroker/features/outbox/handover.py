@@ -4,8 +4,6 @@ During a deployment, only the new version declares a new schema or queue, while 
 process marks the row with an error, and skips its key. The order of a key needs no lock: see `dispatcher.py`.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.features.outbox.dispatcher import RETRY_MS, Dispatcher

@@ -1,7 +1,5 @@
 """The inbox: a handler records in its own transaction what it has handled. `app.inbox(…)` returns it."""
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import logging

@@ -1,7 +1,5 @@
 """Stores in Redis what has become of a row that is a job: for `app.job(id)`, and in case the row is sent again."""
 
-from __future__ import annotations
-
 import logging
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ A statement of psycopg releases the GIL about six times, and each time another h
 it once. It can also send BEGIN and further statements in one round trip.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from typing import Any

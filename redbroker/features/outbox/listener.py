@@ -1,7 +1,5 @@
 """A connection to PostgreSQL that receives notifications, with each driver. It belongs to no pool."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """The lock in the database that lets one relay send. It only avoids repeated events: their order does not need it."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 import secrets

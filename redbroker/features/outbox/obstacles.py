@@ -3,8 +3,6 @@
 Unless the user has asked for it with `poll=None`, it must not be one that the application may need.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.features.outbox.database import Database

@@ -3,8 +3,6 @@
 Each context manager commits when its block ends, and rolls back if the block raises. The block must flush a session.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Iterator

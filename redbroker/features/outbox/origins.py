@@ -4,8 +4,6 @@ The origin is in the column `details`: `storage` is a storage id, the hash of an
 The rows of 0.8 have neither.
 """
 
-from __future__ import annotations
-
 import functools
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """The outbox: stores events and jobs in a transaction of the service. `app.outbox(…)` returns it."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from datetime import datetime
 from functools import partial

@@ -6,8 +6,6 @@ A process that freezes must not keep locks. PostgreSQL ends its transaction afte
 so there the statement commits itself.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar

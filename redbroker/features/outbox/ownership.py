@@ -4,8 +4,6 @@ The row 'cluster' of redbroker_relay has that cluster as JSON in `owner`. Its `u
 cluster was last alive. `clusters.decide` has the rules. A test needs none: it sends its own rows of any table.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import math

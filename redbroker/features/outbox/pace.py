@@ -4,8 +4,6 @@ A round of the relay costs as much CPU time as dozens of its rows. So at a high 
 it polls. If its process is busy, it reads still less often, because it takes that time from the handlers.
 """
 
-from __future__ import annotations
-
 import time
 from collections import deque
 from typing import NamedTuple

@@ -7,8 +7,6 @@ SQLAlchemy has no hook for this, so we wrap the queue of the pool. The pool stil
 application's hooks. Nothing here takes a lock, because the garbage collector can return a connection at any moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -4,8 +4,6 @@ A precheck runs in the driver, and commits itself. So it keeps no lock, but it a
 the application's hooks set for a transaction. Where that could matter, the statement runs without a precheck.
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 import time

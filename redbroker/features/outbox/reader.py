@@ -4,8 +4,6 @@ A read has no cursor. So it finds a row whose transaction commits late, and begi
 price is that it passes all rows that must wait, because their keys have no index. If there are many, reads are rarer.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from typing import NamedTuple

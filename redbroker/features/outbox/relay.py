@@ -12,8 +12,6 @@ relay_statements.py  how it gets a connection
 backlog.py           what waits in the table
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

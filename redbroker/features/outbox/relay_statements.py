@@ -4,8 +4,6 @@ With SQLAlchemy, the relay goes first: see `pool_priority`. With Django, its thr
 the only one of a pool.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import math

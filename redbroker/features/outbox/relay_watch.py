@@ -1,7 +1,5 @@
 """Lets a process that adds events notice that no relay sends them, or that they miss the relay of their tenant."""
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -1,7 +1,5 @@
 """Shows, retries and discards the rows of an outbox, for `redbroker outbox`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, TypedDict
 
 from redbroker.base.logs import to_string_or_base64

@@ -3,8 +3,6 @@
 A session has one connection for each `Engine` object, and commits them one after the other.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import weakref

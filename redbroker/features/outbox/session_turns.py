@@ -4,8 +4,6 @@ A session is not made for several tasks. A send could fall into the savepoint of
 changes that a send is flushing, and SQLAlchemy forgets what is assigned to an object during a flush.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Callable

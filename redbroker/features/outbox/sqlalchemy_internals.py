@@ -4,8 +4,6 @@ Any version can change them. That must neither count as the failure of a handler
 function has a slower way without the private name, or reports that there is none.
 """
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 import logging

@@ -5,8 +5,6 @@ tables. The relay reads only one outbox: the shared one, which a new connection 
 events go there.
 """
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

@@ -7,8 +7,6 @@ redbroker_inbox    what handlers have handled, and until when that is kept
 All times are those of the database, in ms since 1970.
 """
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from typing import Any

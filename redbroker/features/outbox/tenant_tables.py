@@ -4,8 +4,6 @@ An event goes where a relay is expected. That is the tenant's own table if it ha
 one. The shared one does not count if it is missing, or if only tenants have had relays.
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Sequence
 from typing import Any, NamedTuple

@@ -6,8 +6,6 @@ removed, this is still the same transaction, and no error has aborted it.
 Some drivers commit each statement by itself after such an end. So `watch_transaction` refuses further statements.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Callable, Iterator, Sequence

@@ -5,8 +5,6 @@ event loop, and several can run at once, but a connection belongs to one thread 
 those of an async handler take turns, and those of a synchronous one hand their rows to its thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import secrets
 import threading

@@ -6,8 +6,6 @@ An async session closes in a greenlet, where no hook of SQLAlchemy sees whether 
 if it has committed all its changes before the event. These are then stored without their event, whatever the cause.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import sys

@@ -7,8 +7,6 @@ A cancellation leaves the row alone, because a relay may have read it already. I
 other job, and the process that gets the job does not run it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import copy
 import json

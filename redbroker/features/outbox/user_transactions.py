@@ -1,7 +1,5 @@
 """Finds the connection of a transaction that the user's code has passed, and checks that a rollback undoes our rows."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import inspect

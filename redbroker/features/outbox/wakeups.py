@@ -8,8 +8,6 @@ Notifications can be lost without an error: poolers drop them, and the `add` of 
 only after one has arrived, still counts the rows meanwhile, and polls again if it finds one without a notification.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ memory then. The settings are in the environment variable `OPTIONS_VARIABLE` as 
 arguments.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ A copy takes over all data of its master, and deletes its own. So a server with 
 named in `overwrite`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Collection, Iterable, Sequence

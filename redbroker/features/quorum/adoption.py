@@ -8,8 +8,6 @@
 At any time at most one side selects masters. Each step can be repeated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import secrets

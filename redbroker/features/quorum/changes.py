@@ -9,8 +9,6 @@ The voters then elect a leader again, and its keeper carries out what the new st
 All functions raise `StorageError` if the change is impossible, or if too few voters reply.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Callable, Iterable

@@ -4,8 +4,6 @@ CLUSTER NODES   <id> <address> myself,master - 0 0 <config epoch> connected 0-54
                 <id> <address> myself,slave <id of its master> …
 """
 
-from __future__ import annotations
-
 from itertools import chain
 from typing import NamedTuple
 

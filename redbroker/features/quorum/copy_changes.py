@@ -3,8 +3,6 @@
 Only `lead` gives orders to the servers itself, because writes wait meanwhile. All others leave that to the keepers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@
 After an interruption, the same command continues: a voter without a state has promised nothing, so it may join again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import time

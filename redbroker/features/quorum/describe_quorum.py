@@ -1,7 +1,5 @@
 """Builds the response to DescribeQuorum for a cluster with voters. `broker/api/describe_quorum.py` has its fields."""
 
-from __future__ import annotations
-
 from time import time
 from typing import Any
 

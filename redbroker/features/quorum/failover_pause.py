@@ -4,8 +4,6 @@ A move waits for no replica of its target, and the source deletes its keys at on
 lack acknowledged records, or not know that its master has their slots. The pause ends only after that moment.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

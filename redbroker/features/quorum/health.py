@@ -1,7 +1,5 @@
 """Whether the voters and the copies of a cluster are well, in one sentence."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.units import format_count

@@ -7,8 +7,6 @@
 The task of each shard is in `shard_keeper.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -11,8 +11,6 @@ that one can watch how the others continue.
     DIR/copy-1.log             its output
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The log of a voter: the same lines as `redbroker/base/logs.py` writes, without structlog, which needs 5 MB."""
 
-from __future__ import annotations
-
 import json
 import logging
 from datetime import UTC, datetime

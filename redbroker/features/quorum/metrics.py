@@ -3,8 +3,6 @@
 With `metrics_kafka_names`, some have Kafka's names, too, as the Prometheus JMX exporter writes them.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.metrics import Text, format_labels

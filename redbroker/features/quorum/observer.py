@@ -13,8 +13,6 @@ All observers poll at the same moments, multiples of their interval: the process
 While a shard is healthy, its observers may rest: they poll at a longer interval.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -13,8 +13,6 @@ In a Redis Cluster, replicas and a former master follow the new master without a
 ordered to.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager

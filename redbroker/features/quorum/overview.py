@@ -1,7 +1,5 @@
 """What `redbroker cluster status` shows: the voters, and each copy as its server and its master report it now."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping

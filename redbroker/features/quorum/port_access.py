@@ -3,8 +3,6 @@
 Changed files are used for the next connection, so new certificates and passwords need no restart.
 """
 
-from __future__ import annotations
-
 import hmac
 import logging
 import ssl

@@ -1,7 +1,5 @@
 """The voters in the list of problems: loads their health, and describes it."""
 
-from __future__ import annotations
-
 from redbroker.admin.reports.problem_rows import Problem, build_problem
 from redbroker.admin.reports.problems.storage import capitalize
 from redbroker.admin.reports.problems.storage_state import try_within

@@ -7,8 +7,6 @@
 Each change can be repeated, and is checked on every server afterwards.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence

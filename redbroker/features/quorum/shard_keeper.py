@@ -7,8 +7,6 @@ With more than `BUSY_SHARDS` shards, a healthy one rests: its servers are polled
 reply or anything to do ends the rest, and the decision then waits for a new poll of each replica.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

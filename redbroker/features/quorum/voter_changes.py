@@ -1,7 +1,5 @@
 """Adds and removes voters, one at a time: `redbroker cluster add-voter` and `remove-voter`."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING
 

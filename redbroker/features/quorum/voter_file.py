@@ -5,8 +5,6 @@ DIR/voter.json    {"cluster_id": …, "voter": 1, "term": 7, "leader": "2:9f3c",
 DIR/voter.lock    flock: one process at a time
 """
 
-from __future__ import annotations
-
 import fcntl
 import json
 import os

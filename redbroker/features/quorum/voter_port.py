@@ -4,8 +4,6 @@ A client that is slow, sends too much or never logs in must not delay the leader
 number of connections are limited, and if there are too many, the one that was idle for longest is closed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import logging
@@ -132,7 +130,7 @@ class VoterPort:
             deadline = Deadline()
             writer = asyncio.StreamWriter(transport, protocol, reader, loop)
             await self._serve_commands(reader, writer, deadline)
-        except (OSError, EOFError, ValueError, TimeoutError, asyncio.LimitOverrunError):
+        except OSError, EOFError, ValueError, TimeoutError, asyncio.LimitOverrunError:
             pass  # it has closed the connection, is silent, or sends something else than commands
         finally:
             if deadline is not None:

@@ -15,8 +15,6 @@
 was emptied has lost its promises, and must not vote.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Sequence
@@ -237,7 +235,7 @@ def _parse_state(argument: bytes) -> str:
     try:
         state = QuorumState.from_json(argument)
         is_usable = state.voters and all(shard.master in shard.copies and shard.slots for shard in state.shards)
-    except (KeyError, TypeError, AttributeError, RecursionError):
+    except KeyError, TypeError, AttributeError, RecursionError:
         is_usable = False
     if not is_usable:
         raise ValueError("not a state")

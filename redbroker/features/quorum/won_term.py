@@ -4,8 +4,6 @@
 voter leads in this way, and so does an operator's command, for as long as it runs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence

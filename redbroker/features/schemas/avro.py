@@ -1,7 +1,5 @@
 """Avro. fastavro writes and reads the bytes, which are those of Confluent's serializers."""
 
-from __future__ import annotations
-
 import copy
 import json
 from collections.abc import Callable
@@ -171,7 +169,7 @@ class Avro(Schema):
                 except RecursionError:
                     raw = DeepReader(data, read).read(writer_type)
                 value = convert(raw)
-            except (EOFError, LookupError, KafkaError):
+            except EOFError, LookupError, KafkaError:
                 raise ValueError("its bytes do not match its Avro schema") from None
             except OverflowError:
                 raise ValueError("it has a date or a time outside of the years 1 to 9999") from None

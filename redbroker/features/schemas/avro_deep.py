@@ -3,8 +3,6 @@
 fastavro 1.15 has a fixed limit, for which the records that `reduce_schema` adds count, too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from io import BytesIO
 from typing import Any

@@ -4,8 +4,6 @@ Nulls and empty records need no bytes, so five bytes can claim billions of them.
 deeply, fastavro's C code ends the process.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 

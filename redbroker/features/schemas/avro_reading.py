@@ -1,7 +1,5 @@
 """Turns what fastavro has read with the writer's schema into a value of the reader's, by the rules of Avro."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from decimal import Decimal
@@ -227,7 +225,7 @@ def _explain_misfits(convert: Convert, reader: Type, declared: Declared, label: 
     def convert_or_explain(value: Any) -> Any:
         try:
             return convert(value)
-        except (ValueError, OverflowError):
+        except ValueError, OverflowError:
             if declared.is_raw:
                 return value
             raise ValueError(

@@ -3,8 +3,6 @@
 fastavro only gets the reduced schema. Its own rules for unions, defaults and logical types differ from Java's.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass, field

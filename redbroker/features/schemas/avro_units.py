@@ -1,7 +1,5 @@
 """Reads the numbers whose unit a schema names, but which fastavro does not convert."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Checks a value against an Avro type, chooses the branches of its unions, and returns what fastavro writes."""
 
-from __future__ import annotations
-
 import logging
 import re
 import struct
@@ -75,7 +73,7 @@ class PreparerBuilder:
             if encode_logical:
                 try:
                     raw = encode_logical(value, avro_type.definition)
-                except (ValueError, ArithmeticError, struct.error):  # its message may contain the value
+                except ValueError, ArithmeticError, struct.error:  # its message may contain the value
                     raise _make_limit_error(label, avro_type.definition, value) from None
             if not accepts(raw):
                 raise _make_mismatch_error(label, avro_type.name, value)

@@ -1,7 +1,5 @@
 """Shows where the type of a topic declares a date, a time or a duration. Pydantic would guess the unit of a number."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Any
 

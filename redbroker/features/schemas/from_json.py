@@ -3,8 +3,6 @@
 JSON has no bytes, times or decimals. They are shown as strings, and the schema says which strings to convert back.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 from datetime import date, datetime, time, timedelta

@@ -1,7 +1,5 @@
 """JSON Schema."""
 
-from __future__ import annotations
-
 import functools
 import json
 import re

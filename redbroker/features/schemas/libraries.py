@@ -1,7 +1,5 @@
 """Imports the optional libraries of the extra `schemas` when they are first needed."""
 
-from __future__ import annotations
-
 import importlib
 from typing import Any
 

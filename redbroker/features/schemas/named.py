@@ -1,7 +1,5 @@
 """Plain values that keep the name of their type: that of a class, an Avro record or enum, or a Protobuf message."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.type_tags import TAGS

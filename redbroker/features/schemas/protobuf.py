@@ -1,7 +1,5 @@
 """Protobuf. The registry has the whole .proto file, so each record also says which of its messages it is."""
 
-from __future__ import annotations
-
 import copy
 import functools
 from typing import Any

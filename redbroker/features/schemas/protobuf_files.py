@@ -3,8 +3,6 @@
 A path has one index for each level: (2, 0) is the first message that is nested in the third message of the file.
 """
 
-from __future__ import annotations
-
 import base64
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Limits what a Protobuf value may cost. An empty message has two bytes, but needs memory for each of its fields."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 
@@ -48,7 +46,7 @@ def build_limit_check(descriptor: Any, unset_weight: float = 1) -> Callable[[byt
         if possible_items > limit:
             try:
                 _check_item_count(descriptor, data, unset_weight, limit)
-            except (IndexError, KafkaError):
+            except IndexError, KafkaError:
                 raise ValueError("its bytes do not match its Protobuf schema") from None
         return data
 

@@ -1,7 +1,5 @@
 """Converts between Protobuf messages and plain values."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -1,7 +1,5 @@
 """Decodes records by the id of their schema. It requests each schema once."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable

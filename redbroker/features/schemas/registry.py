@@ -4,8 +4,6 @@ Each request runs in a thread, with a client of its own. Requests are rare, and 
 to the process before a fork. Even creating a client would block the event loop: it reads all certificates.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re
@@ -185,7 +183,7 @@ class Registry:
             else:
                 with package.SchemaRegistryClient(config) as client:
                     yield client
-        except (RejectedError, UnavailableError):
+        except RejectedError, UnavailableError:
             raise
         except package.SchemaRegistryError as error:
             raise self._translate_error(error) from None
@@ -230,7 +228,7 @@ class Registry:
 
             try:
                 return self.send_request(fetch_serialized)
-            except (UnavailableError, RejectedError):
+            except UnavailableError, RejectedError:
                 # The registry Karapace cannot compile a file that imports another one. Fall back to the source.
                 return WriterSchema("PROTOBUF", schema.schema_str, references={})
         if not schema.references:

@@ -1,7 +1,5 @@
 """What the three formats have in common."""
 
-from __future__ import annotations
-
 import io
 import json
 from abc import ABC, abstractmethod

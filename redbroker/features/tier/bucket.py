@@ -12,8 +12,6 @@ Each call ends within `TIMEOUT_S`. Its errors have the code KAFKA_STORAGE_ERROR.
 credentials, the permissions or the URL must be changed. After other errors, the same call may succeed later.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib.util
 import logging
@@ -233,7 +231,7 @@ class Bucket:
                 return self._build_cloud_stores({"root_certificate": Path(ca_bundle).expanduser().read_bytes()})
             except OSError as error:
                 self._ca_bundle_problem = f"AWS_CA_BUNDLE={ca_bundle} cannot be read: {error.strerror}"
-            except (BaseError, ValueError):
+            except BaseError, ValueError:
                 self._ca_bundle_problem = f"AWS_CA_BUNDLE={ca_bundle} is no valid PEM file of certificates"
         return self._build_cloud_stores({})
 

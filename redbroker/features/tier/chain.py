@@ -12,8 +12,6 @@ So the log ends with the last object of the newest epoch, and continues backward
 the log begins after the gap: the newest records are worth more, and consumers are there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 

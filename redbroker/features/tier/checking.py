@@ -6,8 +6,6 @@ copy of its records. It is deleted only if the log certainly has these records i
 Meanwhile, workers copy records and delete objects. So Redis is read before and after the bucket.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -10,8 +10,6 @@ Otherwise a failover could bring it back.
 An upload can end after its topic was deleted. So the entry of a topic stays until a worker finds no object of it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

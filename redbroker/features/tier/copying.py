@@ -13,8 +13,6 @@ An object has records of one leader epoch. It is written when `tier_object_bytes
 after the last one. While Redis fills up, smaller objects are written, and their records leave Redis at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

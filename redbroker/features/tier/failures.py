@@ -1,7 +1,5 @@
 """The last failure of each worker with the bucket. Redis has it, so commands need no access to the bucket."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

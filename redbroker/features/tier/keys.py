@@ -7,8 +7,6 @@ Responses to an app: rb:{answers:PROCESS}:records
     records        channel  records from the bucket, see features/tier/relay.py
 """
 
-from __future__ import annotations
-
 
 def answers_channel(prefix: str, process: str) -> bytes:
     """Return the channel on which a process receives records from the bucket."""

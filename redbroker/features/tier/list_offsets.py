@@ -1,7 +1,5 @@
 """Answers the special timestamps of ListOffsets that ask where the records of a tiered partition are."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from redbroker.base.errors import KafkaError

@@ -4,8 +4,6 @@ They are known for one leader epoch: after a failover or a restart, Redis may ha
 offsets then have other records, and other objects.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from operator import attrgetter
 from typing import TYPE_CHECKING, TypeAlias

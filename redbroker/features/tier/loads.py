@@ -3,8 +3,6 @@
 An outcome stays for a moment, so that all readers that waited for it get it.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Coroutine, Hashable
 from typing import Any, Generic, TypeVar

@@ -12,8 +12,6 @@ sent without looking at each batch. If the head needs more than `HEAD_BYTES`, be
 batches begin later.
 """
 
-from __future__ import annotations
-
 import struct
 from bisect import bisect_right
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """A dictionary that keeps the entries that were used last, within a limit."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Generic, TypeVar

@@ -11,8 +11,6 @@ at the end of the object. Each attempt to write an object has another `token`.
     owners/<cluster id>                                who may write (owner.py)
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from typing import NamedTuple

@@ -16,8 +16,6 @@ cluster waits for some minutes: if another master still replaces the token, this
     owners/<cluster id>     the token
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets

@@ -1,7 +1,5 @@
 """A part of an object in memory, and what a reader gets of it."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from redbroker.engine.log.recent import Slice

@@ -11,8 +11,6 @@ A reader that continues finds the next parts in memory, because they are loaded 
 the longest time are deleted first. A small object has a single part, which the first request returns, too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

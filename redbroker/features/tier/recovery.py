@@ -8,8 +8,6 @@ No record is copied. Each step adds only what is missing, so a recovery that was
 clients see a topic only when its logs and the offsets of its consumers are complete.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Mapping, Sequence

@@ -14,8 +14,6 @@ itself an empty response, which arrives after all that were on their way.
 A response is "R", aborted u32, the aborted transactions as in an object, and then batches; or "E" and the reason.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import secrets
@@ -276,7 +274,7 @@ class Relay:
                 nbytes=min(int(nbytes), BYTES_MAX),
                 position=int(position),
             )
-        except (ValueError, KafkaError):  # also for an empty message, which only means that some may have been missed
+        except ValueError, KafkaError:  # also for an empty message, which only means that some may have been missed
             return
         task = asyncio.create_task(responding)
         self._response_tasks[token] = task

@@ -3,8 +3,6 @@
 No record is copied. Afterwards, all records are only in the bucket, and new ones follow.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """The steps of retention for partitions that have records in the bucket. They need no access to the bucket."""
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Finds records by timestamp in the bucket. The names of the objects show where to look."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING

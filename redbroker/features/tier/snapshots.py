@@ -19,8 +19,6 @@ A snapshot is compressed with gzip. Each line is a JSON object, and its first ke
 Lines with other keys are ignored, so a later version can add some.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import zlib

@@ -1,7 +1,5 @@
 """What this process has done with the bucket. The metrics read it."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Where the records of tiered partitions are. Redis knows it all, so this needs no access to the bucket."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 

@@ -4,8 +4,6 @@ The first worker with the setting `tier_url` stores the URL in Redis. Later ones
 setting is empty. A worker with another URL does not start: records would be in two places.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

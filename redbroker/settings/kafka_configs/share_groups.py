@@ -1,7 +1,5 @@
 """The checks of a share group's configs (KIP-932, KIP-1191)."""
 
-from __future__ import annotations
-
 import re
 
 BY_DURATION = "by_duration:"

@@ -4,8 +4,6 @@ Names, types, defaults, limits and synonyms are those of Kafka 4.x (LogConfig, S
 documentation describes what RedBroker does.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from itertools import chain

@@ -3,8 +3,6 @@
 `values` are the values in effect of all topic configs: a topic's own ones, or the defaults for topics that set none.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -3,8 +3,6 @@
 Values are strings, as in Kafka's protocol. A check returns the normalised string, or raises ValueError with the reason.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Callable

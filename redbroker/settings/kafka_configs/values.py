@@ -5,8 +5,6 @@ A topic's value is the first of: its own config, the dynamic broker config, the 
 The static ones come from the worker's settings.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress

@@ -4,8 +4,6 @@ Tools read and set them, so they have Kafka's types and defaults. Those of liste
 here: a worker would show values that it does not use for security.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from redbroker.settings.kafka_configs.types import (

@@ -1,7 +1,5 @@
 """A corrected value reaches an app that decodes it with its declared type, or nothing is sent."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import AsyncIterator, Iterator

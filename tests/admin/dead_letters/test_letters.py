@@ -1,7 +1,5 @@
 """A dead letter returns to the handler that has failed, also if that one reads a dead-letter topic."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

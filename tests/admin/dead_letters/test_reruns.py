@@ -1,7 +1,5 @@
 """A record goes to one group alone. If that group would not read it, the command refuses, or says that it waits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager

@@ -1,7 +1,5 @@
 """Drawn groups, failures and repairs: each group handles each record as often as a small model says."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """The headers of a dead letter reach only topics and queues that the user has named or seen."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

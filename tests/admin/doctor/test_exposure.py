@@ -1,7 +1,5 @@
 """`redbroker doctor` warns of settings of a worker that let others in."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from pathlib import Path
 

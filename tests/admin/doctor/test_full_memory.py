@@ -1,7 +1,5 @@
 """When Redis is full, `redbroker doctor` names what fills it, and says only what is true."""
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 

@@ -1,7 +1,5 @@
 """`redbroker doctor` names a slow build of Python, and no other one."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.admin.doctor.interpreter import describe_interpreter

@@ -1,7 +1,5 @@
 """Batches that are too large or damaged."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """One worker with TLS, logins and ACLs for all tests of a file. `alice` and `bob` have a prefix each."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """The connection of a command: logins, the errors of a wrong one, and workers that stop."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Commands through the Kafka port: a team does its work with a Kafka user, and sees the same as over Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

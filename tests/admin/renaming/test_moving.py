@@ -1,7 +1,5 @@
 """A service whose group is renamed in the middle handles each record as it would without the rename."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Records that a user moves or sends to a group arrive where its service reads them, or they stay where they are."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

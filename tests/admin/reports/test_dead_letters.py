@@ -1,7 +1,5 @@
 """The open dead letters of each group, whatever their topic is called, also if groups share it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """What fills the memory. The referee is Redis: the sum of MEMORY USAGE … SAMPLES 0 over the keys."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What the map of services shows to a reader who may see only a part of the cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.admin.reports import ReportRequest

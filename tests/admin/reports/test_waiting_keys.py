@@ -1,7 +1,5 @@
 """Keys that wait for a fix are one problem, whichever process has them."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Who has work in a topic."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.admin.reports import ReportRequest

@@ -1,7 +1,5 @@
 """A group gets the events that it has skipped: each one once, in their order, and only when it has a handler."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

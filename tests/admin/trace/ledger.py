@@ -1,7 +1,5 @@
 """What handlers and operators really did, and which states a trace may therefore show. It never looks at a topic."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """A rename, and its rollback, make no record seem done that is not, and no finished repair seem unfinished."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial

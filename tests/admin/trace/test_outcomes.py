@@ -1,7 +1,5 @@
 """Records that look done, or like dead letters, but are not."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

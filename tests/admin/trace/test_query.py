@@ -1,7 +1,5 @@
 """Which records a trace asks for."""
 
-from __future__ import annotations
-
 import json
 import random
 import struct

@@ -1,7 +1,5 @@
 """The search of a trace: all its steps together find exactly the records that were written with the value."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import zlib

@@ -1,7 +1,5 @@
 """The cases of a time line that the drawn services do not reach: other kinds of groups, permissions and limits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

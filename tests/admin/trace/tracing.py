@@ -1,7 +1,5 @@
 """Makes a whole trace, as the command does."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from redbroker.admin.cluster import Cluster

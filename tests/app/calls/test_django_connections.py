@@ -1,7 +1,5 @@
 """Handlers that use Django's models."""
 
-from __future__ import annotations
-
 import ast
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """An error is reported with what its own call has bound. The real sentry-sdk and structlog judge."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

@@ -1,7 +1,5 @@
 """What an error tracker gets: each record and job that is lost, and no attempt that is repeated. Sentry judges."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Iterator
 from typing import Any

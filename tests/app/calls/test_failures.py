@@ -1,7 +1,5 @@
 """The share of failed work counts records and jobs, and follows a change soon."""
 
-from __future__ import annotations
-
 from redbroker import Retry, TryAgain
 from redbroker.app.calls.failures import FAILURES_MAX, LATE_ATTEMPT_S, RECENT_S, REPORTED_ATTEMPT, Failures
 from redbroker.base.troubles import Owner, Troubles

@@ -1,7 +1,5 @@
 """A key is at fault if it fails while most other work succeeds, and never in an outage."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

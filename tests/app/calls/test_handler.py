@@ -1,7 +1,5 @@
 """Which arguments a handler receives, and how its exceptions are reported."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import sys

@@ -1,7 +1,5 @@
 """Each kind of callable, as handler, job and hook, does what a bare function does, or is rejected with the fix."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

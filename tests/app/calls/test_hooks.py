@@ -1,7 +1,5 @@
 """Hooks run around the work of a process, and around each job."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -1,7 +1,5 @@
 """The names of services and handlers."""
 
-from __future__ import annotations
-
 from functools import partial
 from importlib.machinery import ModuleSpec
 from typing import Any

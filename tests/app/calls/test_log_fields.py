@@ -1,7 +1,5 @@
 """The fields of log records within handlers and jobs, with the formatters that programs use."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import io

@@ -1,7 +1,5 @@
 """A dead letter after a failure to connect points to `outage_on`, and that advice works."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

@@ -1,7 +1,5 @@
 """What a member reports about its outages, and for how long operators see it."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """The supervisor of tasks, and the runners that use it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Coroutine

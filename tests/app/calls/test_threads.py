@@ -1,7 +1,5 @@
 """Threads for handlers that are not async."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import sys

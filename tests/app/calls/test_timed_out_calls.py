@@ -1,7 +1,5 @@
 """A call that still runs in its thread after `timeout_s` is named in the log and in `health()`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`redbroker check`, against services that run in processes of their own."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

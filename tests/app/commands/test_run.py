@@ -1,7 +1,5 @@
 """`redbroker run`, with real processes and signals."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

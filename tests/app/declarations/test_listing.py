@@ -1,7 +1,5 @@
 """Listing the types of an app never fails, and does not change the app."""
 
-from __future__ import annotations
-
 import functools
 import operator
 from typing import TYPE_CHECKING, Any, Literal

@@ -1,7 +1,5 @@
 """Groups, queues and stream applications share one set of names, and say so in each order."""
 
-from __future__ import annotations
-
 import contextlib
 from itertools import permutations
 

@@ -1,7 +1,5 @@
 """A `to=` whose keys cannot fit shows at the start, and is refused only if it is a typed topic."""
 
-from __future__ import annotations
-
 import enum
 import itertools
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What an app declares for its streams."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import RedBroker

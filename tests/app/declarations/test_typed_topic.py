@@ -1,7 +1,5 @@
 """Each option of `subscribe` is in all places that must repeat it, and a typed topic can stand for its name."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """An exception of a batch handler makes dead letters only of the records that cause it, with few calls."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

@@ -1,7 +1,5 @@
 """Batch handlers: what becomes of each record."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Commits of a subscription, and the count of deliveries to members that died."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

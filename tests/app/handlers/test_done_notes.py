@@ -1,7 +1,5 @@
 """What is done behind a waiting record stays done, and nothing else is passed over."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from dataclasses import dataclass

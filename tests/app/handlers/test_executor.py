@@ -1,7 +1,5 @@
 """The executor runs records in order per key and concurrently over keys. Offsets are committable without gaps."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """With `fast_recovery`, a backlog after a kill needs few commits, and only a faulty record becomes a dead letter."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import subprocess

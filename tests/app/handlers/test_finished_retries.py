@@ -1,7 +1,5 @@
 """Retries are deleted when they are done, and only then."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

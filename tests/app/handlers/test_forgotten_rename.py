@@ -1,7 +1,5 @@
 """The warning about a changed `group=`: who gets it, who does not, and what its advice does."""
 
-from __future__ import annotations
-
 import logging
 import re
 import socket

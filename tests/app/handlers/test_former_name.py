@@ -1,7 +1,5 @@
 """With `formerly=`, a service handles each record as it would without the rename, in whatever order processes run."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

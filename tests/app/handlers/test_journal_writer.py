@@ -1,7 +1,5 @@
 """Owners of a partition write journals while they read and finish records. The referee is a set of offsets."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """A retry and another record with its key never run at the same time in one process. Nothing else waits for that."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

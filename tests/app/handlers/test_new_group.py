@@ -1,7 +1,5 @@
 """The line in the log that says how many old records a new group handles."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

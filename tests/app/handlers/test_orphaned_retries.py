@@ -1,7 +1,5 @@
 """The log line about records in the retry topics of a group without members."""
 
-from __future__ import annotations
-
 import logging
 from typing import Any
 

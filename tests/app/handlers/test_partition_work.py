@@ -1,7 +1,5 @@
 """When a batch begins, how many records wait, and what a stop or a rebalance does with them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Results for `to=` share their round trips to Redis. A proxy counts them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

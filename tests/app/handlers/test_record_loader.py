@@ -1,7 +1,5 @@
 """Any number of records can wait, because those beyond a limit are read again when it is their turn."""
 
-from __future__ import annotations
-
 import asyncio
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """Records wait for an outage of what their handler needs, and only those that fail alone become dead letters."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """For a handler, `latest` skips nothing in added partitions or behind a waiting record, and all else as it says."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

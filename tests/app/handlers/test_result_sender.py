@@ -1,7 +1,5 @@
 """Handlers run ahead of their results only briefly, and no record fails because it ran ahead."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter

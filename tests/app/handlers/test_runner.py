@@ -1,7 +1,5 @@
 """A subscription during rebalances, restarts and failures: only finished records are committed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

@@ -4,8 +4,6 @@ Each record has a plan that says how each of its attempts ends. The model derive
 and which records end as results or as dead letters. A history of all calls is compared with that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

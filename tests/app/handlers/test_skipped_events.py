@@ -1,7 +1,5 @@
 """What a group has skipped is not forgotten when its partition goes to another member."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Literal

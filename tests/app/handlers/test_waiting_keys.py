@@ -1,7 +1,5 @@
 """With `Retry(keep_order=True)`, later records of a key wait for a failed one, and nothing else does."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """An event group keeps the order of its topic's only partition in an outage. The referee is the order of sending."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Metrics and health of streams: counts by operation, lag, and the size of stores."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 
 from prometheus_client import CollectorRegistry

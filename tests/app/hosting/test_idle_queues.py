@@ -1,7 +1,5 @@
 """What `redbroker run` says about a queue with a type of values, if the process has no worker for it."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

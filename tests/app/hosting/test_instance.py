@@ -1,7 +1,5 @@
 """What an app logs at its start."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

@@ -1,7 +1,5 @@
 """Metrics of an app, read in its event loop and from another thread."""
 
-from __future__ import annotations
-
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any

@@ -1,7 +1,5 @@
 """The HTTP port of `app.run`: what each probe says in each state, and what clients cannot do to the app."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import http.client

@@ -1,7 +1,5 @@
 """Subscriptions, queues and streams that fail in a program that continues."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

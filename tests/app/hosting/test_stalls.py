@@ -3,8 +3,6 @@
 The referee is the fault itself. A test breaks one step for a known time, and knows what must be reported when.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Calls of other threads, processes and event loops to an app."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import signal

@@ -1,7 +1,5 @@
 """What a handler sends belongs to its call, in every way of sending."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import inspect

@@ -1,7 +1,5 @@
 """Handlers with `exactly_once`: their results, retries and dead letters are stored once."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

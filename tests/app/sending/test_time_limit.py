@@ -1,7 +1,5 @@
 """Sends of handlers and jobs outlast an outage of a real Redis, whatever their time limits. None is stored twice."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import subprocess

@@ -1,7 +1,5 @@
 """Judges a verdict with the real encoder and decoder."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any

@@ -1,7 +1,5 @@
 """The verdicts on changes that teams really make, each with its twin."""
 
-from __future__ import annotations
-
 import dataclasses
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The shapes of job functions, judged by the real encoder and decoder of jobs."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from dataclasses import dataclass

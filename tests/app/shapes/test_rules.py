@@ -1,7 +1,5 @@
 """Draws a type, changes it, and lets the real encoder and decoder judge the verdict."""
 
-from __future__ import annotations
-
 import dataclasses
 import functools
 import operator

@@ -1,7 +1,5 @@
 """How shapes are stored and listed."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests of an app without a server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

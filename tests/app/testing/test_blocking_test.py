@@ -1,7 +1,5 @@
 """`with app.test() as t`, in tests without async."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """`app.test()` works while freezegun has stopped the time."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 

@@ -1,7 +1,5 @@
 """A failed record is as safe in a retry or dead-letter topic as it was in its source."""
 
-from __future__ import annotations
-
 import pytest
 from confluent_kafka.admin import AdminClient, NewTopic
 

@@ -1,7 +1,5 @@
 """Defaults of the cluster delete no work of an app."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from typing import Any

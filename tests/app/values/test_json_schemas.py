@@ -1,7 +1,5 @@
 """JSON Schemas of types, and their conversion to draft 7."""
 
-from __future__ import annotations
-
 from pydantic import BaseModel, ConfigDict
 
 from redbroker.app.values.json_schemas import as_draft_7, json_schema_of

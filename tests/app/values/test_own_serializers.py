@@ -1,7 +1,5 @@
 """Topics with serializers of their own: in handlers, retries, streams and tables."""
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from typing import Any

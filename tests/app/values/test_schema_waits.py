@@ -1,7 +1,5 @@
 """A registry that fails, or a schema that cannot be used, lets records wait. It changes no result."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterator

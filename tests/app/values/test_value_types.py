@@ -1,7 +1,5 @@
 """A wrong annotation stops a handler that cannot work. Other certain ones are logged, and uncertain ones are not."""
 
-from __future__ import annotations
-
 import functools
 import logging
 from collections.abc import Callable, Mapping, Sequence

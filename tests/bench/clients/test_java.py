@@ -1,7 +1,5 @@
 """The workloads with Java's clients run Kafka's own tools, and count only if all records have arrived."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Each row of the table of growth runs, and a loop over everything is found."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Requests, and parts of responses, that the tests of several APIs need."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """AlterClientQuotas changes quotas, with the results of Apache Kafka 4.4."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

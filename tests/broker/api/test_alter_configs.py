@@ -1,7 +1,5 @@
 """AlterConfigs replaces all configs of a resource."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import orjson

@@ -1,7 +1,5 @@
 """AlterPartitionReassignments succeeds only for the replicas that Metadata has. See also test_admin_like_kafka.py."""
 
-from __future__ import annotations
-
 from itertools import permutations
 from typing import Any
 

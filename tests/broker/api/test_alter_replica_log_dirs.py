@@ -1,7 +1,5 @@
 """AlterReplicaLogDirs succeeds only for what DescribeLogDirs has. See also test_admin_like_kafka.py."""
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import describe_log_dirs
 from redbroker.broker.api.alter_replica_log_dirs import API

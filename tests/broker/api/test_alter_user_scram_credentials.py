@@ -1,7 +1,5 @@
 """AlterUserScramCredentials creates, changes and deletes users, with Kafka's errors."""
 
-from __future__ import annotations
-
 import hashlib
 from typing import Any
 

@@ -1,7 +1,5 @@
 """ApiVersions lists the implemented APIs, in a format that every client understands."""
 
-from __future__ import annotations
-
 import struct
 import time
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The permissions of ChangeDoneJournal and LoadDoneJournal."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode

@@ -1,7 +1,5 @@
 """The permission and the limits of CheckPresence, and which ends of a connection make its members absent."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

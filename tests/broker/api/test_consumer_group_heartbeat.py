@@ -1,7 +1,5 @@
 """ConsumerGroupHeartbeat: members join, rebalance and leave at two workers. Invalid requests are rejected."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """CreatePartitions only adds partitions."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """CreateTopics creates topics, and returns an error and a message for each invalid one."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

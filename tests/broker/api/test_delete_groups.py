@@ -1,7 +1,5 @@
 """DeleteGroups deletes only groups without members."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode

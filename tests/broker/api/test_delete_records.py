@@ -1,7 +1,5 @@
 """DeleteRecords only increases the log start offset."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

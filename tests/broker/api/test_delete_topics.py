@@ -1,7 +1,5 @@
 """DeleteTopics deletes topics by name and, from v6 on, by id."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

@@ -1,7 +1,5 @@
 """DescribeAcls, CreateAcls and DeleteAcls: the results and errors are those of Kafka 4.4."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """DescribeClientQuotas returns the quotas that match a filter, as Apache Kafka 4.4 does."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """DescribeCluster returns the live workers."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode

@@ -1,7 +1,5 @@
 """DescribeConfigs returns all configs with their values and sources."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

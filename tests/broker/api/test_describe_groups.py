@@ -1,7 +1,5 @@
 """DescribeGroups returns classic groups, up to a maximum size of the response."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode

@@ -1,7 +1,5 @@
 """DescribeLogDirs returns the sizes of partitions in Redis."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.broker.api.describe_log_dirs import API

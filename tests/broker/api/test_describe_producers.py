@@ -1,7 +1,5 @@
 """DescribeProducers returns the idempotent producers of partitions."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

@@ -1,7 +1,5 @@
 """DescribeQuorum shows the voters and their leader."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

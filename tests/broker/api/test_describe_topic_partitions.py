@@ -1,7 +1,5 @@
 """DescribeTopicPartitions returns sorted pages, each with a cursor for the next."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.base.errors import ErrorCode

@@ -1,7 +1,5 @@
 """DescribeUserScramCredentials returns users and their mechanisms."""
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.describe_user_scram_credentials import API
 from redbroker.security.scram import Mechanism

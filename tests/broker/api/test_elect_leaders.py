@@ -1,7 +1,5 @@
 """ElectLeaders reports that no election is needed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

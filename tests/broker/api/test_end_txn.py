@@ -1,7 +1,5 @@
 """EndTxn: who waits for the markers. `tests/kafka_clients/transactions` has the other answers, as Kafka gives them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fetch: records, waits, limits and errors."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

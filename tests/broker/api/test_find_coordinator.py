@@ -1,7 +1,5 @@
 """FindCoordinator returns the same live worker for a key, whichever worker receives the request."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode

@@ -1,7 +1,5 @@
 """Heartbeat works at every worker, and returns the errors of Kafka."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode

@@ -1,7 +1,5 @@
 """IncrementalAlterConfigs sets and deletes single configs, and changes lists."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

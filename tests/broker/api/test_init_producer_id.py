@@ -1,7 +1,5 @@
 """InitProducerId returns a new id for each idempotent producer, and rejects transactional ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode

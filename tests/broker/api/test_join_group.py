@@ -1,7 +1,5 @@
 """JoinGroup: every version, the delay and what ends it, and invalid requests."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """LeaveGroup removes one or several members."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode

@@ -1,7 +1,5 @@
 """ListConfigResources returns topics, brokers, and groups with configs."""
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.list_config_resources import API
 from tests.support.worker import DirectWorker

@@ -1,7 +1,5 @@
 """ListGroups returns each group once, and filters them."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.broker.api import list_transactions

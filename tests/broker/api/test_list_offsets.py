@@ -1,7 +1,5 @@
 """ListOffsets: special timestamps, timestamps inside batches, and errors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

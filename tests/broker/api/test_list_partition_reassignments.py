@@ -1,7 +1,5 @@
 """ListPartitionReassignments returns an empty list."""
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api.list_partition_reassignments import API
 from tests.support.worker import DirectWorker

@@ -1,7 +1,5 @@
 """ListTransactions and DescribeTransactions: order and errors. `tests/kafka_clients/transactions` has the filters."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Metadata: workers, topics and leaders, the creation of topics, and differences between versions."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

@@ -1,7 +1,5 @@
 """OffsetCommit stores offsets if the member may commit."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

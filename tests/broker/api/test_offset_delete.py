@@ -1,7 +1,5 @@
 """OffsetDelete deletes offsets unless a member reads the topic."""
 
-from __future__ import annotations
-
 import struct
 
 import pytest

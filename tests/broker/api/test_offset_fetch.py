@@ -1,7 +1,5 @@
 """OffsetFetch: every version, unknown groups, and all offsets of a group."""
 
-from __future__ import annotations
-
 import uuid
 
 import pytest

@@ -1,7 +1,5 @@
 """OffsetForLeaderEpoch returns the end of an epoch, and checks the client's current epoch."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

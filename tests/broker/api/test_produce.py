@@ -1,7 +1,5 @@
 """Produce: valid batches are appended, and invalid ones have an error and do not affect the others."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

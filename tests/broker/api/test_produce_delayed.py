@@ -1,7 +1,5 @@
 """ProduceDelayed: valid events are stored as the topic wants them, and an invalid one rejects its partition's call."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

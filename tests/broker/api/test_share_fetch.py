@@ -1,7 +1,5 @@
 """ShareFetch and ShareAcknowledge, at a worker without sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """ShareGroupHeartbeat and ShareGroupDescribe: members join, get partitions and leave at two workers."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The permission and the limits of StoreActivity."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode

@@ -1,7 +1,5 @@
 """What a client may declare, and what a reader of the report may see."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import orjson

@@ -1,7 +1,5 @@
 """What a client may report for the map of services, and what it cannot do to the reports of others."""
 
-from __future__ import annotations
-
 import logging
 
 import pytest

@@ -3,8 +3,6 @@
 See also `tests/kafka_clients/streams_groups`.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

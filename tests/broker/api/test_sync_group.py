@@ -1,7 +1,5 @@
 """SyncGroup: members wait for the leader's assignment, and can ask for it again."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

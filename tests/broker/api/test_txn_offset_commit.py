@@ -1,7 +1,5 @@
 """TxnOffsetCommit: errors of partitions, and of the transaction."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode

@@ -1,7 +1,5 @@
 """UpdateFeatures succeeds only for the levels that ApiVersions has. See also test_admin_like_kafka.py."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

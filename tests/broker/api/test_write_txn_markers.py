@@ -1,7 +1,5 @@
 """WriteTxnMarkers ends a transaction in some partitions, whatever its coordinator knows."""
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode
 from redbroker.broker.api import write_txn_markers
 from redbroker.broker.authorizer import Authorizer

@@ -1,7 +1,5 @@
 """One client connection: order, concurrency, limits and timeouts, on both event loops, with and without TLS."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

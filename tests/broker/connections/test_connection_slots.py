@@ -1,7 +1,5 @@
 """A full worker: no user and no machine keeps the others out."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack
@@ -33,7 +31,7 @@ async def logged_in(server: Server, stack: AsyncExitStack, name: str) -> LoginCl
     client = await stack.enter_async_context(login_client(server))
     try:
         assert (await client.plain(name)).error_code == 0
-    except (asyncio.IncompleteReadError, ConnectionError):
+    except asyncio.IncompleteReadError, ConnectionError:
         return None
     return client
 

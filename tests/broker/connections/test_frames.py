@@ -1,7 +1,5 @@
 """Frames are complete however their bytes arrive, and the announced size needs no memory."""
 
-from __future__ import annotations
-
 import random
 import struct
 

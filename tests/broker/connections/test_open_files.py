@@ -1,7 +1,5 @@
 """The limit of open files leaves room for Redis. It is tested in processes of its own: it would affect all tests."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.support.programs import run_program

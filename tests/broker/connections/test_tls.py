@@ -1,7 +1,5 @@
 """Listeners with TLS: certificates, handshakes that fail or never end, and mistakes in the settings."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

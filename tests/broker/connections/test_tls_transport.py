@@ -1,7 +1,5 @@
 """How a large response reaches the socket. test_connection.py runs all its tests with TLS, too."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 import ssl

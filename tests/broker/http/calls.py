@@ -1,7 +1,5 @@
 """Requests to the HTTP port of a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from typing import cast

@@ -1,7 +1,5 @@
 """Who can open the console on the HTTP port, and as which user."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Pages of the console count for their user's quota to consume."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import AsyncIterator

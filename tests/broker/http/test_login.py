@@ -1,7 +1,5 @@
 """Logins of the HTTP port: passwords, tokens, and files that are missing, wrong or changed."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import threading

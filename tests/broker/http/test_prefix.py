@@ -1,7 +1,5 @@
 """The path at which a reverse proxy shows the console."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Metrics and health probes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import ssl

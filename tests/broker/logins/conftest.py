@@ -1,7 +1,5 @@
 """Fixtures for tests of logins."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

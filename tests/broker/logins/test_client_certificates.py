@@ -1,7 +1,5 @@
 """The principal of a client that has a certificate: real TLS connections to a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 from typing import Any
@@ -44,7 +42,7 @@ async def principal(server: Server, certificate: Certificate | None) -> str | No
         client.send(API_VERSIONS)
         await client.response()
         return next(iter(server.connections)).session.principal
-    except (asyncio.IncompleteReadError, ConnectionError):
+    except asyncio.IncompleteReadError, ConnectionError:
         return None
     finally:
         writer.transport.abort()

@@ -1,7 +1,5 @@
 """Logins of raw clients: states, limits, failures, the end of a session."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Any order of login requests, compared with a model: only a whole proof of the password logs a client in."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Checks of passwords slow down those who guess, and leave time for others."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

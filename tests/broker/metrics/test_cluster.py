@@ -1,7 +1,5 @@
 """The counts of appended records and bytes include all writers, and never depend on what is still stored."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

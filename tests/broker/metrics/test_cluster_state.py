@@ -1,7 +1,5 @@
 """Unused retry topics have few series, and no limit takes the lag of a group."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Exported metrics of the cluster: correct with any number of workers, and fast."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

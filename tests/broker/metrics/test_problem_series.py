@@ -1,7 +1,5 @@
 """The controller exports the list of problems, and never reports one as ended that it could not read."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

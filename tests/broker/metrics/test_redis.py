@@ -1,7 +1,5 @@
 """Metrics of the Redis masters."""
 
-from __future__ import annotations
-
 from redbroker.broker.metrics.redis import parse_replica_offsets, write_masters
 from redbroker.engine.health.status import MasterStatus
 from redbroker.metrics import Text

@@ -1,7 +1,5 @@
 """Fetch requests that wait without a task: every response is the same as the long way."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

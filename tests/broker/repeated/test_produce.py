@@ -1,7 +1,5 @@
 """Repeated Produce requests, which the worker does not read in full: every response is the same as the long way."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import random

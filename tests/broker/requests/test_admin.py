@@ -1,7 +1,5 @@
 """What the admin APIs share."""
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.broker.requests.admin import find_duplicates, format_error_message
 

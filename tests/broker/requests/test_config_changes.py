@@ -1,7 +1,5 @@
 """The `keep` of a queue is a config of its group, but needs the permission on its topics."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

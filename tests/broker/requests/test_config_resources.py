@@ -1,7 +1,5 @@
 """Config resources: the name of the log directory, configs of other workers, and configs of tiered topics."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from typing import Any

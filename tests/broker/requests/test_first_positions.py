@@ -1,7 +1,5 @@
 """A worker answers a new consumer at once, and notes afterwards where it has begun."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Concurrent work on the items of a request."""
 
-from __future__ import annotations
-
 import anyio
 import anyio.lowlevel
 

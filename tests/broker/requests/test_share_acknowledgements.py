@@ -1,7 +1,5 @@
 """Jobs that Kafka clients give up reach the `dlq=` of their queue, but no topic for which a permission is missing."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Unknown topics are looked up in Redis, and only if the client may use them."""
 
-from __future__ import annotations
-
 import uuid
 from types import SimpleNamespace
 from typing import Any

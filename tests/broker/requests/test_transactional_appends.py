@@ -1,7 +1,5 @@
 """Produce requests of transactional producers."""
 
-from __future__ import annotations
-
 import asyncio
 
 from redbroker.broker.api import produce

@@ -1,7 +1,5 @@
 """Requests of one connection append in order, and a cancelled one does not block the others."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What a worker reports about its Kafka clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """Encoded topics are dropped when their state changes, or when there are too many."""
 
-from __future__ import annotations
-
 from uuid import uuid4
 
 from redbroker.broker.state.encoded_topics import ENTRY_BYTES, EncodedTopics

@@ -1,7 +1,5 @@
 """Fetch sessions (KIP-227), also compared with a simple model: clients always have the current state."""
 
-from __future__ import annotations
-
 import random
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """All connections together stay within the memory limit, and at least one can always continue."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Cached leader epochs are read in batches, never decrease, and are dropped with their topic."""
 
-from __future__ import annotations
-
 import uuid
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """With voters, clients see the copies in Redis, and acks=all follows `min.insync.replicas` as in Kafka."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

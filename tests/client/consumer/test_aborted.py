@@ -1,7 +1,5 @@
 """Consumers and transactions: what `isolation_level` returns, and how positions move past markers."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Partitions are assigned and revoked, in order with the listener, the caller and commits."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 from typing import Any

@@ -1,7 +1,5 @@
 """Requested, automatic and background commits, and their retries."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Settings of a consumer."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.client.config import build_configs

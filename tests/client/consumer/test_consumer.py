@@ -1,7 +1,5 @@
 """The consumer on real servers: polls, seeks, commits, failovers, and closing."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

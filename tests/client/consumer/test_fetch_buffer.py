@@ -1,7 +1,5 @@
 """Decoding of fetched batches, and which polled records count as finished."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from typing import Any

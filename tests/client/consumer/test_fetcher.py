@@ -1,7 +1,5 @@
 """Fetching: buffer sizes, missing partitions, and truncated logs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

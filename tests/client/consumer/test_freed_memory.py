@@ -1,7 +1,5 @@
 """Freed memory stays in the process. The tests count page faults of separate processes."""
 
-from __future__ import annotations
-
 import platform
 
 import pytest

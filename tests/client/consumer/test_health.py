@@ -1,7 +1,5 @@
 """State, lag and errors of a consumer."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Start offsets, end offsets, and offsets by time."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode

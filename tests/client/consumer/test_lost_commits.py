@@ -1,7 +1,5 @@
 """A member reports each lost commit once. Then it reads the records again, or repeats the commit."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

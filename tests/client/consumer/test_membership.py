@@ -1,7 +1,5 @@
 """Members of a group on a real server: rebalances, expired sessions, and static members."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import os

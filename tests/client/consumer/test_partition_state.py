@@ -1,7 +1,5 @@
 """The offsets and the buffer of an assigned partition."""
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode
 from redbroker.base.types import TopicPartition
 from redbroker.client.consumer.partition_state import (

@@ -1,7 +1,5 @@
 """Consumers on a real server, whose connection for presence ends while their others go on."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 

@@ -1,7 +1,5 @@
 """A consumer stores its results and offsets once, whichever request or response is lost."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

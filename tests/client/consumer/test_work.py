@@ -1,7 +1,5 @@
 """Loops that read, transform and send: each record has its effect once, also after exceptions and rebalances."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Batches that shrink are compressed."""
 
-from __future__ import annotations
-
 import json
 import random
 from typing import Any

@@ -1,7 +1,5 @@
 """Buffer space is taken, released, and waited for in order."""
 
-from __future__ import annotations
-
 import asyncio
 
 from redbroker.client.producer.batch import Batch

@@ -1,7 +1,5 @@
 """Delayed events, from `send` to a consumer: straight on Redis, and through a worker."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator

@@ -1,7 +1,5 @@
 """A `Delivery` works in every function of asyncio that takes a future, and is freed at once when it is dropped."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 import gc

@@ -1,7 +1,5 @@
 """Whatever errors the log returns, and in whatever order: each record is stored once, in order, or it fails."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Records with a key go to the same partition as with Java clients. Others change their partition now and then."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

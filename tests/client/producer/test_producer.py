@@ -1,7 +1,5 @@
 """A producer with a real Valkey: offsets, order, errors, the buffer, closing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The batches of a transaction, after a failover."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import Connection, Producer

@@ -1,7 +1,5 @@
 """Transactions of a producer: all records or none, under time-outs, fencing and wrong use."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

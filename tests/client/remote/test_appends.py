@@ -1,7 +1,5 @@
 """A login that may not see the configs of a topic: the broker rejects whole batches, and only the culprits fail."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

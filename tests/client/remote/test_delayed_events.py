@@ -1,7 +1,5 @@
 """A broker without delayed events refuses them at once, and gets nothing early."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 from uuid import uuid4

@@ -1,7 +1,5 @@
 """The service of a team, which has a login, a prefix and a quota."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

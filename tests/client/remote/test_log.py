@@ -1,7 +1,5 @@
 """Lookups in the log, with Kafka's protocol."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import Connection, Producer

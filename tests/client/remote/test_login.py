@@ -1,7 +1,5 @@
 """A rejected login has the words of the broker, without the password."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

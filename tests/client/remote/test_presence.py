@@ -1,7 +1,5 @@
 """How the connection for presence is opened again. The worker is real, and so are the sockets."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

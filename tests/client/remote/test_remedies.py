@@ -4,8 +4,6 @@ The codes are those after which the Java client repeats that request. One that m
 client has looked the right one up.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Changes of topics by another process, with Kafka's protocol and, for comparison, on Redis."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

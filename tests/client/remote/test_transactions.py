@@ -1,7 +1,5 @@
 """Lost requests and responses, with a worker and with Apache Kafka: what a client reports is what the log has."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable, Iterator

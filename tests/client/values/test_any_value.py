@@ -1,7 +1,5 @@
 """Topics without a declared type have JSON or text, from any client."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A whole column is encoded exactly as its single values are, and fails as they do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import date
 from typing import Any

@@ -1,7 +1,5 @@
 """The console's process cannot harm its worker, and ends with it."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

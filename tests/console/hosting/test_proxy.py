@@ -1,7 +1,5 @@
 """The way from the HTTP port of a worker to the console: slow, hanging and hostile participants on both sides."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager

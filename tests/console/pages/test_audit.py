@@ -1,7 +1,5 @@
 """The page with the audit log: it has the events of all processes, for those who may see them."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import re

@@ -1,7 +1,5 @@
 """Each event has a sentence, and a team learns no name of another team from it."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.console.access import Permission

@@ -1,7 +1,5 @@
 """Dead letters in the console: why messages failed, and resending them once."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import time

@@ -1,7 +1,5 @@
 """Dismissing dead letters in the console."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.security.acls import Operation, ResourceType

@@ -1,7 +1,5 @@
 """People find topics and groups by a part of the name, and move with keys."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

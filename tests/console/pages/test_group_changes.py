@@ -1,7 +1,5 @@
 """Moving the offsets of a group after a preview, and deleting groups."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

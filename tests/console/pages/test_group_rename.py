@@ -1,7 +1,5 @@
 """Renaming a group after a preview, and deleting the old one with its retry topics."""
 
-from __future__ import annotations
-
 from functools import partial
 
 import pytest

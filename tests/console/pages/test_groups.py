@@ -1,7 +1,5 @@
 """The list of groups, and the page of one group."""
 
-from __future__ import annotations
-
 import re
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """The page that shows which keys have the most messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

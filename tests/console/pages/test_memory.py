@@ -1,7 +1,5 @@
 """What fills the memory, and the memory of topics on their pages."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

@@ -1,7 +1,5 @@
 """The page of one message: its neighbours, why there is none, and a safe download."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import Admin, Connection, Producer

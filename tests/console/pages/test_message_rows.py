@@ -1,7 +1,5 @@
 """Columns and opened rows in the list of messages. Python's `json` is the referee for the cells."""
 
-from __future__ import annotations
-
 import html
 import json
 import re

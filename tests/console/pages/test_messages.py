@@ -1,7 +1,5 @@
 """What people do with messages: find one among many, follow new ones, read a topic from some time on."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import re

@@ -1,7 +1,5 @@
 """The first page of the console: it says what is wrong, also while Redis hangs, and shows a newcomer how to begin."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import os

@@ -1,7 +1,5 @@
 """The list of problems on the pages of the console, and its buttons."""
 
-from __future__ import annotations
-
 import re
 import time
 from typing import Any

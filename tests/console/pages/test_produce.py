@@ -1,7 +1,5 @@
 """People write messages, and send existing ones again with their exact bytes."""
 
-from __future__ import annotations
-
 import threading
 from typing import Any
 

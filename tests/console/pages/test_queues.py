@@ -1,7 +1,5 @@
 """The list of job queues, and the page of each."""
 
-from __future__ import annotations
-
 import asyncio
 import html
 import re

@@ -1,7 +1,5 @@
 """The pages of quotas."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Repairing one group in the console: from a dead letter, and from any message."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 

@@ -1,7 +1,5 @@
 """The console warns of dead letters of streams that cannot be resent as usual, and does not count them."""
 
-from __future__ import annotations
-
 from redbroker import Connection, Producer
 from redbroker.base.retry_topics import RESUME_HEADERS
 from redbroker.features.streams.admin.applications import get_application_store

@@ -1,7 +1,5 @@
 """The console gives no user more power over users, ACLs and quotas than the Kafka port does."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

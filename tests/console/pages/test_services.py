@@ -1,7 +1,5 @@
 """The map of the services: with real apps, and in a browser with reports of a small and of a large system."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The pages of stream applications show the numbers of an application whose records are known."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from typing import Any

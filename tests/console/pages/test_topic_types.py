@@ -1,7 +1,5 @@
 """The page of a topic's fields."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from typing import Literal

@@ -1,7 +1,5 @@
 """The list of topics, the pages of one topic, and its changes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The trace of a key in the console: the time line, its links, and a search that takes several requests."""
 
-from __future__ import annotations
-
 import re
 import time
 from typing import Any, get_args

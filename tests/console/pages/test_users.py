@@ -1,7 +1,5 @@
 """The pages of users."""
 
-from __future__ import annotations
-
 import base64
 from collections.abc import Iterator
 from typing import Any

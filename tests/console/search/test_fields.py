@@ -1,7 +1,5 @@
 """A search by a field finds exactly the messages whose JSON value has it. tests/admin has those with schemas."""
 
-from __future__ import annotations
-
 import re
 
 from redbroker import Connection, Producer

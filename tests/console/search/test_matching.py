@@ -1,7 +1,5 @@
 """A search misses no record: whatever matches a field also stops `find` in the bytes of its batch."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Scans return every message exactly once, in both directions, whatever the log looks like."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Every command that changes something leaves a note for the audit log of a worker, with the user's name."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

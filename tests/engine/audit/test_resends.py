@@ -1,7 +1,5 @@
 """The audit log says which dead letters were resent, where to, and whether with a corrected value."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 

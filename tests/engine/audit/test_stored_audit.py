@@ -1,7 +1,5 @@
 """The stored audit log has a strict size, has no line twice, and says what it has dropped."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 

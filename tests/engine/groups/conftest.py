@@ -1,7 +1,5 @@
 """A classic group with one member."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.engine import Engine

@@ -1,7 +1,5 @@
 """Requests to the group `g`, and disturbances of the calls to Redis that they cause."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Journals of done records in Redis: what can be appended, and which ones are deleted."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.engine.groups.offsets import Commit

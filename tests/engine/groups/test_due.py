@@ -1,7 +1,5 @@
 """Which part of a lag is due. Each harmless lag has a twin that looks the same, and is work that waits."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import closing

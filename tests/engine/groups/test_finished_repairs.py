@@ -1,7 +1,5 @@
 """A finished repair stays for its time, and never runs again. One that waits is never lost."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Records before the end at which a Kafka consumer has begun are not due. All others are."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import ExitStack, closing

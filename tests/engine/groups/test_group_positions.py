@@ -1,7 +1,5 @@
 """The loader of positions, and the lags and losses that are counted with it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from unittest.mock import AsyncMock

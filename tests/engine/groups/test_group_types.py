@@ -1,7 +1,5 @@
 """The table of group types."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

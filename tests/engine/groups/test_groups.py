@@ -1,7 +1,5 @@
 """Groups on real Redis servers, with one or several workers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

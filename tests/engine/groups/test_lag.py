@@ -1,7 +1,5 @@
 """The lag of groups, with real records."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

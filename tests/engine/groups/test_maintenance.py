@@ -1,7 +1,5 @@
 """Sessions, deadlines and offsets end on time. No request sees an expired member, even before the regular check."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Committed offsets on real Redis servers, and which members may commit them."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

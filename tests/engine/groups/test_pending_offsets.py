@@ -1,7 +1,5 @@
 """Offsets in transactions: pending until the end, then committed or dropped."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

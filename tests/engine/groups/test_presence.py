@@ -1,7 +1,5 @@
 """Which members count as absent, and what is freed when they are gone. These members are clients of a worker."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 

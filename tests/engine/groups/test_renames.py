@@ -1,7 +1,5 @@
 """Inboxes, repairs and traces follow a rename, until the old name runs again."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """How far share groups have read, and their lag, in Redis and in memory."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 

@@ -1,7 +1,5 @@
 """If Redis evicts keys with an expiry, only those have one that nothing depends on. The others end in time, too."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator

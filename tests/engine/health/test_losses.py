@@ -1,7 +1,5 @@
 """The report of lost records is bounded, and ends."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.engine.health import losses as losses_module

@@ -1,7 +1,5 @@
 """Producers are slowed down and rejected when the memory of a server fills up."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

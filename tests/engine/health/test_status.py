@@ -1,7 +1,5 @@
 """Records are counted as consumers receive them, also in logs with transactions."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 

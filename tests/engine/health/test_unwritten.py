@@ -1,7 +1,5 @@
 """A report reads each log once, and skips only those that never had a record."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable
 from typing import Any

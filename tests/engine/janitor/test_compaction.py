@@ -1,7 +1,5 @@
 """Compaction, compared with a simple model and interrupted between its steps."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import uuid

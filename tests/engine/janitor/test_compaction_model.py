@@ -1,7 +1,5 @@
 """Old values and tombstones leave a compacted topic of any size in time, and never early."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from random import Random

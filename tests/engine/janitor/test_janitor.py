@@ -1,7 +1,5 @@
 """The janitor: which partitions a process cleans, and when a compaction is due."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """Movers deliver delayed events: on time, once, and through failures of Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Retention deletes batches that are too old or too many, and no others."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

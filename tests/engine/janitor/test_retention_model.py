@@ -1,7 +1,5 @@
 """What a stream task writes stays for the topic's retention after it was written, however old its timestamps are."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from dataclasses import dataclass

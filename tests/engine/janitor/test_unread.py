@@ -1,7 +1,5 @@
 """Retention stores how many records each group has missed, and none that it has read or did not need."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A log on an empty server, and a topic for it."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

@@ -1,7 +1,5 @@
 """A log without the rest of the engine, and one call for an append or a read."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """A master in memory, whose replica, failovers and late replies a test controls. Use it with `virtual_time`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Batches that come out of order because an earlier call has failed for a moment, and batches that come alone."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """After a failover, the last committed transaction of each producer is checked for a lost marker."""
 
-from __future__ import annotations
-
 from redbroker.engine.log.committed_transactions import CommittedTransaction, CommittedTransactions
 from redbroker.engine.log.log import Log, Read, ReadResult
 from redbroker.engine.metadata.topic import Topic

@@ -1,7 +1,5 @@
 """`auto` compresses batches that shrink, and rarely tries the others."""
 
-from __future__ import annotations
-
 from redbroker.engine.log.compression import SKIPPED_MAX, SMALL_BYTES, AutoCompression
 
 

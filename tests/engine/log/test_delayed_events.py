@@ -1,7 +1,5 @@
 """Storing delayed events, with and without transactions. The tests deliver them by hand."""
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """A consumer that takes batches from notifications gets what a read from Redis returns."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator
 from types import SimpleNamespace

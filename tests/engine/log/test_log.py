@@ -1,7 +1,5 @@
 """The log on a real Valkey: appends, reads, trims, lookups by time, leader epochs."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import uuid

@@ -1,7 +1,5 @@
 """Compares the log with a simple model, after random appends, retries, trims, failovers and reads."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from typing import Any

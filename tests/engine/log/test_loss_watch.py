@@ -1,7 +1,5 @@
 """Each loss of records that a process or a commit can know of is reported, and nothing else is."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """A process counts each truncation that takes records that it has sent, and no failover that keeps them."""
 
-from __future__ import annotations
-
 import random
 import re
 

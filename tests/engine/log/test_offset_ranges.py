@@ -1,7 +1,5 @@
 """A set of offsets, stored as ranges."""
 
-from __future__ import annotations
-
 import random
 
 from redbroker.engine import Engine

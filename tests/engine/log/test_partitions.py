@@ -1,7 +1,5 @@
 """The stored log of a partition: if its topic is replaced, if keys are lost, and if Redis is full."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

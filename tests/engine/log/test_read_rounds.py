@@ -1,7 +1,5 @@
 """How many records are on their way from Redis at once. Each other command waits for them."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

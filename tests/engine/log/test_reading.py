@@ -5,8 +5,6 @@ make rare orders of events likely. At the end, each reader must have exactly the
 read twice, or truncated.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -4,8 +4,6 @@ The log is also trimmed, compacted, and gets new leader epochs. Keys are unique,
 aborted transactions have left.
 """
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from typing import Any

@@ -1,7 +1,5 @@
 """The newest records in a worker's memory: the same bytes as from Redis, within limits of memory and time."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A sender warns if Redis has gone back to before its delayed events, and only then."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

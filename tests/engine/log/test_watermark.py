@@ -1,7 +1,5 @@
 """The high watermark, and the start of a leader epoch, with replicas that are paused and killed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Readers get what the replica has, and nothing else: with several workers, a paused replica and failovers."""
 
-from __future__ import annotations
-
 import asyncio
 from random import Random
 from typing import Any

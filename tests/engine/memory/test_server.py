@@ -1,7 +1,5 @@
 """The stand-ins of `MemoryServer` do what a real server does, and `app.test()` needs nothing outside its process."""
 
-from __future__ import annotations
-
 import gc
 import socket
 import struct

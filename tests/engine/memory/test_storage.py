@@ -1,7 +1,5 @@
 """The engine does the same in memory and with Redis: each test runs with both."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The configs of groups, and the settings that apply to them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import SimpleNamespace
 from typing import Any

@@ -1,7 +1,5 @@
 """Limits of lists that all users share: who has created most is rejected first."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack

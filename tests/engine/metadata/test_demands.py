@@ -1,7 +1,5 @@
 """Workers exchange what they need of each quota."""
 
-from __future__ import annotations
-
 import math
 import time
 

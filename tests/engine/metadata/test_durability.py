@@ -1,7 +1,5 @@
 """How many copies acks=all waits for."""
 
-from __future__ import annotations
-
 import uuid
 
 from redbroker.engine.metadata.durability import Durability

@@ -1,7 +1,5 @@
 """Followers equal a plain model of Redis, whatever happens to their journals. test_topic_cache.py has the topics."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """The level of the stored data: who can open them."""
 
-from __future__ import annotations
-
 import contextlib
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """In a large cluster, processes read only the groups and transactional ids that have changed."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Rendezvous hashing: few keys move, and all workers have the same share."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

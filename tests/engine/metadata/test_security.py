@@ -1,7 +1,5 @@
 """Users, ACLs and quotas are stored once, and every worker has them in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import uuid

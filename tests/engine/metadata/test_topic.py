@@ -1,7 +1,5 @@
 """Names and ids of topics."""
 
-from __future__ import annotations
-
 import re
 import uuid
 

@@ -1,7 +1,5 @@
 """The cache of topics equals Redis after each reload, and a reload reads only what has changed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

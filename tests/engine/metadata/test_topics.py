@@ -1,7 +1,5 @@
 """Topics: create, change, delete and reload, with several processes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import uuid

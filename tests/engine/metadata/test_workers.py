@@ -1,7 +1,5 @@
 """Workers: node ids, heartbeats, timeouts, and leaders."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """What the tests of replicas share."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Iterator

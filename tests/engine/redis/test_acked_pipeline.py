@@ -1,7 +1,5 @@
 """Writes with acks=all wait for replicas, and time out if a replica hangs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

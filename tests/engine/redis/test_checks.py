@@ -1,7 +1,5 @@
 """Each bad setting is found, with its level and a fix."""
 
-from __future__ import annotations
-
 import uuid
 
 import pytest

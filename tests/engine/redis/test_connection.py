@@ -1,7 +1,5 @@
 """An idle connection is kept alive, so that no gateway forgets it."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """An error of a connection has the server's own words. Only a rejected login is reported as one."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -1,7 +1,5 @@
 """Logins that expire: connections use the present one, and open ones log in again."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Masters are found through Sentinel, through voters, and through any reachable node of a cluster."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

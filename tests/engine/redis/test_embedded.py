@@ -1,7 +1,5 @@
 """Processes start, share and stop the embedded Valkey, and its data survives."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal
@@ -203,7 +201,7 @@ def holders(server: EmbeddedServer) -> list[str]:
     try:
         with client(server) as connection:
             return [each["name"] for each in connection.client_list() if each["name"].startswith("redbroker-")]
-    except (redis.ConnectionError, redis.BusyLoadingError):
+    except redis.ConnectionError, redis.BusyLoadingError:
         return []
 
 

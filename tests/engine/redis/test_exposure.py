@@ -1,7 +1,5 @@
 """Who else can use Redis: rules for servers on other machines, and checks of real servers."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.engine.redis.exposure import accepts_anyone, check_encryption, check_exposure, check_version

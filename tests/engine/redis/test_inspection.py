@@ -1,7 +1,5 @@
 """Reading the settings of real servers, some of which are unreachable or forbid it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Programs find the password of a local cluster, but only their own user's, and only if they have none."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

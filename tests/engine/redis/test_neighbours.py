@@ -1,7 +1,5 @@
 """Redis is also the cache of another program."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterator

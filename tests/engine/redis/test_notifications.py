@@ -1,7 +1,5 @@
 """Notifications from real servers end waits. So does a gap in which some may be missing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

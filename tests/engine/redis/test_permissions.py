@@ -1,7 +1,5 @@
 """The ACL of RedBroker's Redis user has what the code needs, and a missing right is reported before a script runs."""
 
-from __future__ import annotations
-
 import ast
 import itertools
 import re

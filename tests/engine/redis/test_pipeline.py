@@ -1,7 +1,5 @@
 """A master that hangs delays only reads of its own partitions."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The start and `redbroker doctor` name what a Redis lacks, with advice that it allows. The rest is optional."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

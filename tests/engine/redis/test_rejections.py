@@ -1,7 +1,5 @@
 """Why a real server rejects writes, as workers, `doctor` and the console report it."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """How many replicas acks=all waits for when replicas are added, stop or move."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from dataclasses import replace

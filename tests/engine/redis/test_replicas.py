@@ -1,7 +1,5 @@
 """acks=all counts each replica once, and no other client."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

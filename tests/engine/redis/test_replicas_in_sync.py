@@ -1,7 +1,5 @@
 """With min.insync.replicas=2 of three copies, acks=all waits for all replicas in sync."""
 
-from __future__ import annotations
-
 import asyncio
 from unittest.mock import AsyncMock
 

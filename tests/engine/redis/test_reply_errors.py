@@ -1,7 +1,5 @@
 """Errors of Redis become Kafka's error codes."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode

@@ -1,7 +1,5 @@
 """Commands are encoded correctly, and large arguments are not copied."""
 
-from __future__ import annotations
-
 import hiredis
 import pytest
 from hypothesis import given

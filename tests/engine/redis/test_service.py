@@ -1,7 +1,5 @@
 """Behind the model of Redis Cloud: lost writes are detected by a token, and never acknowledged."""
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import re

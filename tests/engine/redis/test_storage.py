@@ -1,7 +1,5 @@
 """Calls to one real server: order, sizes, errors, and a server that stops, dies or loses its scripts."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

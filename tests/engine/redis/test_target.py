@@ -1,7 +1,5 @@
 """All forms of storage_url work, and a wrong one is reported."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """New certificates for Redis are used without a restart, and each server must have a valid one."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

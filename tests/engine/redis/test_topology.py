@@ -1,7 +1,5 @@
 """Replies of CLUSTER SLOTS, SHARDS and NODES become one topology."""
 
-from __future__ import annotations
-
 from redbroker.engine.redis.replicas import Replica
 from redbroker.engine.redis.topology import (
     Master,

@@ -1,7 +1,5 @@
 """A URL of redis-py, valkey-py or Celery means what it means there. These libraries are the referees."""
 
-from __future__ import annotations
-
 import inspect
 import logging
 import os

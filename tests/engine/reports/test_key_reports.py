@@ -1,7 +1,5 @@
 """A report of waiting keys fits into a request, and a malformed one is ignored."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.broker.api.store_activity import BYTES_MAX

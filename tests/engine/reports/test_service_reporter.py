@@ -1,7 +1,5 @@
 """The rates that a process measures, and how often it reports them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from redbroker.engine.reports.service_reporter import LOOK_S, RATE_WINDOW_S, Counters, ReportSchedule

@@ -1,7 +1,5 @@
 """The format and the limits of the reports for the map of services."""
 
-from __future__ import annotations
-
 import orjson
 import pytest
 

@@ -3,8 +3,6 @@
 Most tests use the SDK's default intervals, on virtual time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

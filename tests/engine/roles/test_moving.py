@@ -1,7 +1,5 @@
 """Which processes append delayed events."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -9,8 +9,6 @@ The time is 0 ms, and `wait` moves it. If an event wakes the group, delayed requ
 `Groups.handle`. REDBROKER_REWRITE=1 rewrites the files: read the diff.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

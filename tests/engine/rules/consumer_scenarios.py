@@ -19,8 +19,6 @@
 state and its partitions; `-` before partitions that are being revoked. REDBROKER_REWRITE=1 rewrites a scenario.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The server-side assignors."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Mapping

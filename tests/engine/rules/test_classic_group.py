@@ -1,7 +1,5 @@
 """The state machine of classic groups: text scenarios, and invariants for any order of events."""
 
-from __future__ import annotations
-
 import os
 import time
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Members of the classic protocol in a consumer group: checks of their requests, static members, and deadlines."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Consumer groups (KIP-848): what `scenarios/consumer_*.txt` do not show, and invariants for any order of events."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """The note of done records, against a plain set of offsets."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """What a position counts and lists agrees with what it says of each record."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

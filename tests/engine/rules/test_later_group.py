@@ -1,7 +1,5 @@
 """The stand-in for a group of a later version."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import KafkaError

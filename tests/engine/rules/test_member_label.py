@@ -1,7 +1,5 @@
 """The label of a member is stored with it, is bounded, and never passes to another member."""
 
-from __future__ import annotations
-
 import orjson
 
 from redbroker.engine.rules.member_label import NAME_CHARACTERS_MAX, MemberLabel, build_label

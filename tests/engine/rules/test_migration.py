@@ -1,7 +1,5 @@
 """Consumer groups with members of both protocols: text scenarios, and which events wake other members."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The rule that decides whether the process of a member is gone."""
 
-from __future__ import annotations
-
 import itertools
 
 from hypothesis import given

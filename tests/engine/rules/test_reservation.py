@@ -1,7 +1,5 @@
 """A partition belongs to the members of the old name, or to the placeholders of one new name, and never to both."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

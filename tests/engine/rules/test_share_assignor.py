@@ -1,7 +1,5 @@
 """The assignor of share groups: Kafka's own results, and properties of any assignment."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

@@ -1,7 +1,5 @@
 """Share groups (KIP-932): each event, and invariants for any order of events."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from typing import Any

@@ -1,7 +1,5 @@
 """Whatever is sent in whatever order, the cursor of a range takes each event once, and in order."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Subscriptions by name and by pattern."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from uuid import UUID

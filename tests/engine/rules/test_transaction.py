@@ -1,7 +1,5 @@
 """The rules of one transactional id: each request in each state, as Apache Kafka answers it."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 from typing import Any

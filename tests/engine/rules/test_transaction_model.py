@@ -8,8 +8,6 @@ failover loses what not all copies have. A transaction is open for too long. Ano
 Commands for a partition can arrive at any later time, and again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import cache

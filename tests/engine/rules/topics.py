@@ -1,7 +1,5 @@
 """Topics and partitions as the state machines of groups see them."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from uuid import UUID
 

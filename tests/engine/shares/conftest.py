@@ -1,7 +1,5 @@
 """An engine with each kind of storage."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

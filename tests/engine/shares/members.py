@@ -1,7 +1,5 @@
 """A member of a share group, for tests of the engine."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Records that a share group could not handle are copied to its dead-letter topic."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Records that wait for their time, in Redis and in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

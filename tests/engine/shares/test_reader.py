@@ -1,7 +1,5 @@
 """Members of a share group read records, in Redis and in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

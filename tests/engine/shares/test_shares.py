@@ -1,7 +1,5 @@
 """The rules for the locks of one partition. Most tests run in memory, where the clock is exact."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Compares a share partition with a dictionary, after random steps of three members, in Redis and in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from collections.abc import Iterator

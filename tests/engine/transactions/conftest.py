@@ -1,7 +1,5 @@
 """A topic, and a producer that can begin its first transaction."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.engine import Engine

@@ -1,7 +1,5 @@
 """A transaction without its marker ends as its coordinator has decided, or as an operator demands."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Consumers continue although Redis has lost what ends a transaction."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """No transaction stays open longer than its time-out, whatever happens to its client and its worker."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """Markers end exactly their own transaction, however late and often they arrive."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial

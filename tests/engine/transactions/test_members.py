@@ -1,7 +1,5 @@
 """The open transaction of a member whose session expires is aborted at once."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Deadlines of transactions move by the length of an outage."""
 
-from __future__ import annotations
-
 from redbroker.engine.memory.storage import MemoryStorage
 from redbroker.engine.transactions.outages import START_MS, Outages
 

@@ -1,7 +1,5 @@
 """Transactions with several workers, unreliable connections and failovers."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Batches of a transaction, if several workers serve its transactional id."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

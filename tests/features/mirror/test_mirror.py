@@ -1,7 +1,5 @@
 """A mirror has the records, offsets and groups of its source. Here, the source is another RedBroker."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

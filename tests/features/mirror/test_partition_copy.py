@@ -1,7 +1,5 @@
 """A partition has the same offsets as in Kafka, whatever gaps there are."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

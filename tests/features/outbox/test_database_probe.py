@@ -1,7 +1,5 @@
 """Handlers wait while the database of an inbox or outbox is away, without any option. It is a real PostgreSQL."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

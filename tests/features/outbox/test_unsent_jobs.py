@@ -90,10 +90,10 @@ class ModelJob:
     unique: str | None
     state: str = "delayed"
     is_sent: bool = False
-    first: "ModelJob | None" = None
+    first: ModelJob | None = None
 
     @property
-    def target(self) -> "ModelJob":
+    def target(self) -> ModelJob:
         return self.first or self
 
 

@@ -1,7 +1,5 @@
 """A running system passes from Redis' elections to voters and back, while clients write with acks=all."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """What the voters read from CLUSTER NODES."""
 
-from __future__ import annotations
-
 from redbroker.features.quorum.cluster_node import ClusterNode, read_myself, serves_slots
 
 MASTER = "a" * 40

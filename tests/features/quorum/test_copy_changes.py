@@ -1,7 +1,5 @@
 """A planned change of the master loses no write, not even with acks=1."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """New voters for a Redis Cluster that had others: its copy lists reject orders with an older epoch."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """While failovers are paused, a crash right after a move of slots loses nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 The two shards are single servers with their replicas, or a Redis Cluster.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The ports of `redbroker dev --copies`. tests/cli/test_dev.py runs the whole cluster."""
 
-from __future__ import annotations
-
 import socket
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Metrics of the voters and of the copies, while these fail."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """A voter does not count a server without a free connection as stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

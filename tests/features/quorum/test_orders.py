@@ -1,7 +1,5 @@
 """The orders of voters in a Redis Cluster whose master was killed just after it had handed over a slot."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 

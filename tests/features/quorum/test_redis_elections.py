@@ -1,7 +1,5 @@
 """The error for a Sentinel or a node that does not reply names the reason."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """What a voter has promised is on its disk, and a damaged, emptied or shared disk is noticed."""
 
-from __future__ import annotations
-
 import json
 import zlib
 from pathlib import Path

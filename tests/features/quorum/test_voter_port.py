@@ -1,7 +1,5 @@
 """A client that is slow, wrong or one of too many does not disturb the others."""
 
-from __future__ import annotations
-
 import asyncio
 import ssl
 import time

@@ -1,7 +1,5 @@
 """The commands of a voter: what it promises is on disk, and wrong or damaged input changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

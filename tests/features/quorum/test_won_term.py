@@ -1,7 +1,5 @@
 """A leader of the voters keeps its term if their replies are late once, and loses it to a newer one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Avro has the bytes of confluent-kafka, and keeps the types of values."""
 
-from __future__ import annotations
-
 import json
 import math
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """What exceeds a limit is undecodable before it is created, and any bytes end in a value or in ValueError."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from random import Random

@@ -1,7 +1,5 @@
 """All schemas that registries accept are read. `tests/kafka_clients/schemas` compares the usual ones with Java."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, time
 from decimal import Decimal

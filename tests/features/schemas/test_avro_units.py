@@ -1,7 +1,5 @@
 """A number becomes a time in the unit that its schema names."""
 
-from __future__ import annotations
-
 from dataclasses import make_dataclass
 from datetime import UTC, date, datetime, time, timedelta
 from typing import Annotated, Any

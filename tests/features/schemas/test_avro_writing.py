@@ -1,7 +1,5 @@
 """`send` chooses the right branch of a union, rounds as the schema says, and reports other changes of a value."""
 
-from __future__ import annotations
-
 import json
 from collections import deque
 from dataclasses import dataclass, make_dataclass

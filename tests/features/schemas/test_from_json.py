@@ -1,7 +1,5 @@
 """The JSON that is shown for an Avro value is encoded to the bytes from which it came."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, date, datetime, time
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """JSON Schema has the bytes of confluent-kafka."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

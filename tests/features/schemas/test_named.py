@@ -1,7 +1,5 @@
 """A tag chooses among records with the same fields, and a dict that is forwarded keeps its branch."""
 
-from __future__ import annotations
-
 from dataclasses import make_dataclass
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Protobuf has the bytes and the subjects of confluent-kafka."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any

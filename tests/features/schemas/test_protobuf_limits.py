@@ -1,7 +1,5 @@
 """Messages and numbers are counted before they are created."""
 
-from __future__ import annotations
-
 import contextlib
 from random import Random
 

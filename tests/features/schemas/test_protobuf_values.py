@@ -1,7 +1,5 @@
 """Protobuf messages as plain values."""
 
-from __future__ import annotations
-
 from collections import deque
 from datetime import UTC, datetime
 from decimal import Decimal

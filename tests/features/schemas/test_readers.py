@@ -1,7 +1,5 @@
 """An id that the registry does not know is requested again, but not for each record."""
 
-from __future__ import annotations
-
 import itertools
 
 import pytest

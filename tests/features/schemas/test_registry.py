@@ -1,7 +1,5 @@
 """Requests go to the right context and to a server that answers. They take a limited time."""
 
-from __future__ import annotations
-
 import json
 import threading
 from uuid import UUID

@@ -1,7 +1,5 @@
 """Schema files are read as editors save them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

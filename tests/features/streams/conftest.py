@@ -1,7 +1,5 @@
 """An app for the topology of a test, and an engine for its tasks."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import pytest

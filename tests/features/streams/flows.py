@@ -3,8 +3,6 @@
 Records with the key `END` come last, and only end the time.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable

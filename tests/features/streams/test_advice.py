@@ -3,8 +3,6 @@
 The cases are in `following/`. A correct program gets no warning.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import logging

@@ -1,7 +1,5 @@
 """What the tests of tiered storage share."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any

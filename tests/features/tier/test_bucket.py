@@ -1,7 +1,5 @@
 """The bucket, on a folder and on a real S3 server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

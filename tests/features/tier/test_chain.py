@@ -1,7 +1,5 @@
 """The log of a partition from the names of its objects."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The check finds what is wrong in the bucket, and deletes nothing that may be needed."""
 
-from __future__ import annotations
-
 from typing import Any
 from uuid import uuid4
 

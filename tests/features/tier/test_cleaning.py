@@ -1,7 +1,5 @@
 """Objects that nothing needs leave the bucket, and no others."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

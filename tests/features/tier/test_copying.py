@@ -1,7 +1,5 @@
 """Records are copied when they should be, once, and by one worker."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

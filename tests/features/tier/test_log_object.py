@@ -1,7 +1,5 @@
 """Objects are read as they were written, and damage is noticed."""
 
-from __future__ import annotations
-
 import uuid
 
 import pytest

@@ -1,7 +1,5 @@
 """The entries that were used last are kept."""
 
-from __future__ import annotations
-
 from redbroker.features.tier.lru_cache import LruCache
 
 

@@ -1,7 +1,5 @@
 """Metrics of a worker with a bucket, and how far its copies are behind."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from prometheus_client.parser import text_string_to_metric_families

@@ -1,7 +1,5 @@
 """Only one cluster writes its records to the bucket, also if its Redis data was copied."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable

@@ -1,7 +1,5 @@
 """A worker reads ahead, shares what it reads, and never returns records of an earlier leader epoch."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """An emptied Redis gets its topics, records and offsets back from the bucket."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A partition that Redis has lost comes back from the bucket when a client needs it."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Snapshots of topics, configs and offsets in the bucket."""
 
-from __future__ import annotations
-
 import gzip
 from pathlib import Path
 from typing import Any

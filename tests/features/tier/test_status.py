@@ -1,7 +1,5 @@
 """The sizes and waiting times of tiered partitions, compared with the files in the bucket."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tiered topics, from the append to a read of records that are only in the bucket."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

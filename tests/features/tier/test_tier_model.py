@@ -6,8 +6,6 @@ pause or die between any two, and its last request may arrive late. Redis can re
 After each step, every offset from log start to log end is read once, with the bytes that were written.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -1,7 +1,5 @@
 """What the tables and counts of events show for given series, computed by promtool. A series has a value every 15 s."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Writes what a Kafka server with one node answers: python -m tests.kafka_clients.admin 127.0.0.1:9092."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -1,7 +1,5 @@
 """Requests of operators' tools to a cluster with one node: reassignments, log directories, features and the quorum."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -4,8 +4,6 @@ Arguments: the client, the address, the topic, the mechanism, the password, and 
 It runs in Python 3.9, because confluent-kafka 1.7 has no wheels for later versions.
 """
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

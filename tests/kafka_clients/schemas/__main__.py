@@ -4,8 +4,6 @@ python -m tests.kafka_clients.schemas       those of Java's libraries; it needs 
 python -m tests.kafka_clients.schemas URL   those of an empty registry. Then it checks the cases of Java with it
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """Draws Avro schemas, later versions of them, and values in Avro's JSON. It uses neither RedBroker nor fastavro."""
 
-from __future__ import annotations
-
 import itertools
 import struct
 from datetime import UTC, date, datetime, timedelta

@@ -1,7 +1,5 @@
 """The kinds of requests that RedBroker sends to a registry, and those parts of the answers that it uses."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Draws Protobuf files, later versions of them, and values in Protobuf's JSON. It does not use RedBroker."""
 
-from __future__ import annotations
-
 import base64
 from datetime import datetime, timedelta
 from random import Random

@@ -1,7 +1,5 @@
 """Lets RedBroker and Java's libraries write and read the same values, and compares the results."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

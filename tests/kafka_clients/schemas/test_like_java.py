@@ -1,7 +1,5 @@
 """Java's Avro and Protobuf read what RedBroker writes, and RedBroker reads what they write, also with later schemas."""
 
-from __future__ import annotations
-
 import json
 import secrets
 from typing import Any

@@ -1,7 +1,5 @@
 """The registry of the tests answers as Karapace has. And RedBroker works with a real Apicurio."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import socket

@@ -1,7 +1,5 @@
 """Writes what a Kafka server answers: python -m tests.kafka_clients.share_groups 127.0.0.1:9092."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

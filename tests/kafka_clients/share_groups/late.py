@@ -1,7 +1,5 @@
 """Acknowledgements after the end of the lock. In each cell, a member of a new group has acquired 10 records."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial

@@ -1,7 +1,5 @@
 """A member of a share group that sends single requests."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Requests for the offsets of share groups. In each cell, an empty group has read 10 records and accepted 4 of them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from typing import Any

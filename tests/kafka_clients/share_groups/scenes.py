@@ -1,7 +1,5 @@
 """Requests to share groups, and requests of other protocols to the same names."""
 
-from __future__ import annotations
-
 import asyncio
 import uuid
 from collections import Counter

@@ -3,8 +3,6 @@
 python -m tests.kafka_clients.streams_groups 127.0.0.1:9092 "two members" shutdown
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

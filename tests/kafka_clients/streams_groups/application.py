@@ -3,8 +3,6 @@
 A step names a method of `Application`, or a member and a method of `Member`. The other words are the arguments.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from functools import partial

@@ -1,7 +1,5 @@
 """Plays all scenes with streams groups: the stories in `stories.txt`, random stories, and single requests."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import re

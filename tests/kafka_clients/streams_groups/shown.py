@@ -1,7 +1,5 @@
 """Responses as short text. It has numbers of tasks, because an assignor may choose any of equal tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.wire.tables import Message

@@ -1,7 +1,5 @@
 """Heartbeats with one unusual field, and requests of one protocol to the groups of another."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any

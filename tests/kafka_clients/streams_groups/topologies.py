@@ -9,8 +9,6 @@
 Internal topics can have fields: `<again,partitions=2,replication_factor=1,retention.ms=5`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

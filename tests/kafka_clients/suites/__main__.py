@@ -1,7 +1,5 @@
 """Runs the test suites of other Kafka clients, for the results in docs/reference/protocol.md. Downloads nothing."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import datetime

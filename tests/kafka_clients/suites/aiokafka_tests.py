@@ -3,8 +3,6 @@
 The tree's own conftest.py starts Kafka in Docker, so the fixtures of this file replace it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import os

@@ -1,7 +1,5 @@
 """The suites. Left out is what needs Docker, logins or a proxy, and what connects to another address."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Runs pytest in a source package of kafka-python, which lacks test/__init__.py and test/service.py."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from types import ModuleType

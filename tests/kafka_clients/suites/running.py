@@ -1,7 +1,5 @@
 """Runs the parts of a suite, and reads their results."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

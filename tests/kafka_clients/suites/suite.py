@@ -1,7 +1,5 @@
 """What the runner must know of a foreign test suite."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field

@@ -5,8 +5,6 @@
 With `--wrong`, it writes only the answers that are wrong for RedBroker.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

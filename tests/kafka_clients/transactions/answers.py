@@ -1,7 +1,5 @@
 """Records the answers of a Kafka server, and reads and writes them as text."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Scenes with the requests for which only the transaction coordinator is needed."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.kafka_clients.transactions.producer import Producer, error_name

@@ -1,7 +1,5 @@
 """Scenes with the requests that list and describe transactional ids."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Scenes with records: what a partition accepts, and what readers receive."""
 
-from __future__ import annotations
-
 import time
 import uuid
 from typing import Any

@@ -1,7 +1,5 @@
 """Scenes with offsets that are committed in transactions."""
 
-from __future__ import annotations
-
 import uuid
 from typing import Any
 

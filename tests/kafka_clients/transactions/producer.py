@@ -1,7 +1,5 @@
 """A transactional producer that sends single requests, and brings its transactional id into any state."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable

@@ -4,8 +4,6 @@ The producers a and b have the same transactional id, so they fence each other. 
 partitions that they have not added. c has another id, but writes to the same partitions.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 import uuid

@@ -3,8 +3,6 @@
 In the cells, `epoch +0` is the epoch that the producer has. In the answers, epochs are relative to it, too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """Checks of share group configs. Apache Kafka 4.4 accepts and rejects the same values."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.errors import ErrorCode, KafkaError

@@ -1,7 +1,5 @@
 """The config tables are consistent with each other and with the settings."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.settings.config import Settings

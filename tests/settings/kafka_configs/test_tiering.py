@@ -1,7 +1,5 @@
 """The rules for the configs of tiered topics."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

@@ -1,7 +1,5 @@
 """Checks for the values of Kafka's configs."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.settings.kafka_configs.types import check_address_limits

@@ -1,7 +1,5 @@
 """Values of configs: checks, defaults and descriptions."""
 
-from __future__ import annotations
-
 from datetime import date
 from typing import Any
 

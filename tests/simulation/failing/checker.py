@@ -15,8 +15,6 @@
 | error | a process has ended with an exception, or its event loop has reported one |
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """What the users of a program have seen."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from dataclasses import dataclass, field

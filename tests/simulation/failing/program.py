@@ -1,7 +1,5 @@
 """Draws a program: a function, its traffic, which part of it fails and for how long, and restarts and cuts."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Runs a program with the real SDK and scripts: its sender, its readers, its restarts and its cuts."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

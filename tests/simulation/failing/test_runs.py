@@ -1,7 +1,5 @@
 """Drawn programs whose work fails have no anomaly, and faults that are planted in a copy of the product are found."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Runs and checks the programs of some seeds: `PYTHONHASHSEED=0 python -m tests.simulation.limits FIRST COUNT`."""
 
-from __future__ import annotations
-
 import argparse
 import logging
 import multiprocessing

@@ -1,7 +1,5 @@
 """A simulated Redis, a worker and services that run jobs, and the faults that hit them."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -17,8 +17,6 @@
 | error | a process has failed, or its event loop has reported an exception |
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Collection, Iterator

@@ -1,7 +1,5 @@
 """What the users of a queue have seen in one run. Times are those of the virtual clock, and infinite for never."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """Draws a queue with limits, its jobs, its processes and their faults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 from typing import Literal

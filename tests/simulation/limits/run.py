@@ -1,7 +1,5 @@
 """Runs a program with the real SDK, worker and scripts, and writes down what its users see."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

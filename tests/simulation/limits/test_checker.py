@@ -1,7 +1,5 @@
 """The checker accepts a right history, and finds each anomaly in one that is wrong in only this way."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

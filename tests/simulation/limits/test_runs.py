@@ -1,7 +1,5 @@
 """Drawn programs keep their limits, and faults that are planted in a copy of the product are found."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

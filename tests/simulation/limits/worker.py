@@ -1,7 +1,5 @@
 """A worker in a simulated process, and the connections of its clients."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from typing import Any

@@ -19,8 +19,6 @@
 While records end, a view may be a commit behind. So the model gives a range, which is one number in a calm moment.
 """
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections import Counter, defaultdict

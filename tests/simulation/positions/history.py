@@ -1,7 +1,5 @@
 """What the users and the operator of a program have seen."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass, field
 from typing import Any

@@ -8,8 +8,6 @@ It follows the manual, and knows nothing of commits or notes:
 - A record that retention deletes while it is open is lost.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator

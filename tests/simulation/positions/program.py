@@ -1,7 +1,5 @@
 """Draws a program: a handler, which of its records fail or hang, and what an operator does meanwhile."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 

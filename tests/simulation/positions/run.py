@@ -1,7 +1,5 @@
 """Runs a program with the real SDK, scripts and worker: its sender, its readers, and the steps of its operator."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """What is done stays done in drawn programs, and faults that are planted in a copy of the product are found."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

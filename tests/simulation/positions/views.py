@@ -1,7 +1,5 @@
 """Reads what an operator, an alert and an autoscaler see of the group."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from prometheus_client.parser import text_string_to_metric_families

@@ -22,8 +22,6 @@
 A repair is the only change of an outcome: a failed member becomes succeeded, with the result of a redriven call.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """What the users of job sets have seen in one run. Times are those of the virtual clock, and infinite for never."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field

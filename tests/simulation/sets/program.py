@@ -1,7 +1,5 @@
 """Draws job sets, jobs without a set, commands of operators, and faults."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from random import Random
 

@@ -1,7 +1,5 @@
 """Runs a program with the real SDK, worker and scripts: its senders, its operator and its faults."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """The app that each process of a run declares. Its functions do what was drawn, and write the history."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

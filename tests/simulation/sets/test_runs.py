@@ -1,7 +1,5 @@
 """Drawn programs with job sets have no anomaly, and faults that are planted in a copy of the product are found."""
 
-from __future__ import annotations
-
 import re
 import shutil
 from pathlib import Path

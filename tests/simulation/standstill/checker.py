@@ -1,7 +1,5 @@
 """Derives from a history when each item was due, and applies the rules of `tests/system/faults/list_checker.py`."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterator

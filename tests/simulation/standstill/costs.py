@@ -3,8 +3,6 @@
 `PYTHONHASHSEED=0 python -m tests.simulation.standstill.costs`. Virtual time makes the numbers the same in each run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

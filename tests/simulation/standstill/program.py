@@ -1,7 +1,5 @@
 """Draws a program: a function, its thin traffic, and one mishap that lasts for minutes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from random import Random
 

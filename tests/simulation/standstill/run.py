@@ -1,7 +1,5 @@
 """Runs a program with the real SDK, scripts and worker, while an operator keeps reading the list of problems."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

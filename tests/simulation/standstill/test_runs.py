@@ -1,7 +1,5 @@
 """The list of problems keeps its two rules in drawn programs, planted faults are found, and watching costs nothing."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

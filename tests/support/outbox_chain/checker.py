@@ -1,7 +1,5 @@
 """Compares what the services have stored with what the writers have committed. It knows nothing of RedBroker."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Causes the planned faults within a process of the chain."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Transactions of SQLAlchemy and Django behind one interface, so that the users' code is written once."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import time

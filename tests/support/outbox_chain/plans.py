@@ -1,7 +1,5 @@
 """Draws the transactions of the writers and the faults of each part from a seed."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Iterator

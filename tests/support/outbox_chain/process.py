@@ -1,7 +1,5 @@
 """One process of the chain, written as users write it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Runs the chain: starts its processes, replaces the killed ones, and hands the tables to the checker."""
 
-from __future__ import annotations
-
 import contextlib
 import multiprocessing
 import signal

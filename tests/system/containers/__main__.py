@@ -9,8 +9,6 @@ Exit code 1: a record is missing, duplicated or out of order, a producer got an 
 library has an untested version. It needs root on Debian or Ubuntu; `docker.sh` in this folder starts the Docker Engine.
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import subprocess

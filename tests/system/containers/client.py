@@ -6,8 +6,6 @@ write BOOTSTRAP TOPIC KEY     sends the numbers from 0 under one key until stand
 read BOOTSTRAP TOPIC COUNT    reads that many records and prints {key: [number, …]}
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

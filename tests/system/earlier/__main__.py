@@ -4,8 +4,6 @@ Each release is unpacked from the git history without its package, and its own t
 to pytest. They can select fewer tests, so with arguments, code that has not run is no failure.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

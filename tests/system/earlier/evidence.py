@@ -1,7 +1,5 @@
 """Checks what the processes of a run have recorded: which package they have imported, and which code they have run."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

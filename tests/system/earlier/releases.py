@@ -1,7 +1,5 @@
 """The releases whose examples and manual must keep working, and how their own tests run with today's package."""
 
-from __future__ import annotations
-
 RELEASES = {
     "0.7.0": "c5f2ad04",
     "0.8.0": "984bcab9",

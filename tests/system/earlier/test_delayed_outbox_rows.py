@@ -1,7 +1,5 @@
 """A real relay of 0.11.0 neither sends a delayed row early, nor loses it, nor lets it hold up its key."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

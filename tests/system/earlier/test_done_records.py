@@ -1,7 +1,5 @@
 """A real process of 0.10.0 takes over a group with a note of done records, and gives it back. Nothing is skipped."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

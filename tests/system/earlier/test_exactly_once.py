@@ -1,7 +1,5 @@
 """A real process of 0.11.0 takes over from a killed one in which many records wait. No result is doubled."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

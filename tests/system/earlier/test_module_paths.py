@@ -1,7 +1,5 @@
 """Each module of the last release can still be imported, and each of its loggers is still used."""
 
-from __future__ import annotations
-
 import importlib
 import io
 import re

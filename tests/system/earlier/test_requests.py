@@ -1,7 +1,5 @@
 """A real worker of 0.11.0 replies to requests."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

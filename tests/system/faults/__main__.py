@@ -3,8 +3,6 @@
 `… windows` measures what can be lost with each level of acks and each Redis setting, and prints a Markdown table.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

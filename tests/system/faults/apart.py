@@ -9,8 +9,6 @@ by the group that opened it (its mark) and its port:
     │ 12001│ ╳─────── tcp sport 13001 ──── │13001│
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import fcntl

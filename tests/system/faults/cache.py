@@ -1,7 +1,5 @@
 """A neighbour that uses each master as its cache, and keeps it at `maxmemory`."""
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import logging

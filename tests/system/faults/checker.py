@@ -32,8 +32,6 @@ those of delayed events, and `promise_checker.py` those of whole services. In ru
 finds groups that stand still.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable

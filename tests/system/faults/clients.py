@@ -7,8 +7,6 @@ an error is `info`: because of the client's retries, it may have been stored.
 Some processes run with an older version of RedBroker, so each one imports only the module of its kind.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import logging

@@ -1,7 +1,5 @@
 """How wrong a delay can be because clocks have jumped: a sender computes the due time, and Redis compares it."""
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

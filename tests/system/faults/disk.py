@@ -4,8 +4,6 @@ It works only within `apart.a_network`, whose mounts end with it. The file is de
 remains if a process is killed.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -7,8 +7,6 @@ A service has a handler and a queue. `drawn_service.py` runs it, and `promise_ch
                 └──────► NAME.dlq
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from random import Random
 from typing import Literal

@@ -4,8 +4,6 @@
 release. `promise_checker.py` describes the lines that it writes to the history.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

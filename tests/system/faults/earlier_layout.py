@@ -1,7 +1,5 @@
 """Import this first in a client that can run with 0.7.0 or earlier. Then today's paths lead to the modules of then."""
 
-from __future__ import annotations
-
 import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec

@@ -1,7 +1,5 @@
 """The engine as a client of a run, without the SDK: it repeats a batch until it is stored, and reads with epochs."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

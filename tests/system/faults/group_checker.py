@@ -6,8 +6,6 @@
 | logged-error | a process logged an error |
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from typing import Any

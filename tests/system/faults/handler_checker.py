@@ -9,8 +9,6 @@
 A record may be handled twice. A retry follows later, so only first attempts have an order.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any

@@ -24,8 +24,6 @@ Values are unique: `<writer>:<log>:<number>`, numbered in the order they were se
 so that a reader detects a damaged record and writes it as `!<damaged value>`.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

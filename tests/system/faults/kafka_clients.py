@@ -1,7 +1,5 @@
 """Kafka's clients: confluent-kafka (librdkafka) and aiokafka, as producers, readers and members of groups."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

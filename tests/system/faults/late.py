@@ -7,8 +7,6 @@ The client sends the request again through another connection, so the worker rec
 perhaps during a later transaction (KIP-890, KAFKA-17754). Half of the connections stay open: then the client waits.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

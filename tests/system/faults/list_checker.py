@@ -12,8 +12,6 @@ Only a warning or a critical problem names an owner. But a correct call may take
 enough that the list shows it as a long call.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass

@@ -23,8 +23,6 @@ ones, so a report of records must begin where this loss has cut the log.
 | a line that delayed jobs may be lost | those that this process has sent to that queue |
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import defaultdict

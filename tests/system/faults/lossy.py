@@ -1,7 +1,5 @@
 """The set-ups whose storage loses acknowledged records. Services must still handle all that is left."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ The topics that handlers read have two copies, on the first two brokers. So an u
 records while most controllers run. Groups, transactions, queues and outputs have three copies, and lose nothing.
 """
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Callable, Iterator, Sequence

@@ -8,8 +8,6 @@
 | group | a cluster of two | the master with their groups, to a snapshot |
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

@@ -3,8 +3,6 @@
 The logs are read from the server's own keys. So the checker does not depend on what RedBroker has noticed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

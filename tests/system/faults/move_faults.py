@@ -7,8 +7,6 @@ A small slot moves within milliseconds. So the source delays the handover until 
 only when the servers confirm that it has ended as its fault intends.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import re

@@ -4,8 +4,6 @@ A round starts its faults together, ends each after its own time, repairs the re
 sync. A fault that is impossible on this machine raises `Skipped`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """What every client of a run has: its topic and servers, its numbered values, and its history."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -43,8 +43,6 @@ Without a report, only the cases pass that `details/durability.md` lists as not 
 - A delayed job was due before the storage went down, and no call of it had begun.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections import Counter, defaultdict

@@ -31,8 +31,6 @@ A late acknowledgement of a finished job can be confirmed without an effect. A w
 engine does it only if the job is also deleted, which a `delete` line must show. The job must never run again.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Mapping

@@ -9,8 +9,6 @@ Members accept most jobs, and release, reject or forget others. Locks are short,
 member writes down what it got, what it acknowledged, and whether that was confirmed. `queue_checker.py` compares this.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -4,8 +4,6 @@ No Kafka client for Python speaks the second protocol of transactions (KIP-890).
 partitions to the transaction, and each end of a transaction returns a new epoch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time
@@ -80,7 +78,7 @@ class Producer:
             try:
                 response = await self._worker.ask(api, version, **fields)
                 code = ErrorCode(code_of(response))
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 code, self._worker = ErrorCode.REQUEST_TIMED_OUT, next(self._workers)
             if not code:
                 return response
@@ -211,7 +209,7 @@ async def stable_offsets(place: Place) -> None:
             try:
                 stable = dict(ends(await worker.ask(list_offsets.API, 5, **latest(place, READ_COMMITTED))))
                 highest = dict(ends(await worker.ask(list_offsets.API, 5, **latest(place, 0))))
-            except (OSError, EOFError):
+            except OSError, EOFError:
                 continue
             for partition in stable.keys() & highest.keys():
                 offset, epoch = stable[partition]
@@ -239,7 +237,7 @@ async def committed_offsets(place: Place) -> None:
         try:
             groups |= {each.group_id for each in (await worker.ask(list_groups.API, 4)).groups}  # only one lists them
             found = [(group, await worker.ask(offset_fetch.API, 7, group_id=group, topics=None)) for group in groups]
-        except (OSError, EOFError):
+        except OSError, EOFError:
             continue
         for group, answer in found:
             for topic in answer.topics:

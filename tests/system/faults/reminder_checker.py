@@ -4,8 +4,6 @@ Otherwise they are judged as all records are. An acknowledged one must be in the
 `duplicate`), an aborted one never (`aborted-read`), and those of a transaction all or none (`torn-transaction`).
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.system.faults.clocks import Jumps

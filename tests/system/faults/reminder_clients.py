@@ -3,8 +3,6 @@
 Workers append the due events of all partitions. The reader on Redis competes with them for half of the partitions.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from datetime import UTC, datetime, timedelta

@@ -3,8 +3,6 @@
 It is one HTML file, which loads nothing from elsewhere.
 """
 
-from __future__ import annotations
-
 import html
 from bisect import bisect_right
 from collections import defaultdict

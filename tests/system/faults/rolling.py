@@ -9,8 +9,6 @@ So old apps meet new workers, and new apps old ones. Members of one group, tasks
 of one queue have different versions for most of the time. Kafka's clients continue all the time.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterator
 from functools import partial

@@ -1,7 +1,5 @@
 """One run: start servers and clients, cause faults, repair them, read everything, and check the history."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -8,8 +8,6 @@ Writes use the engine, as workers do.
                 ▼             the paused replica is promoted, and the log is read from it
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

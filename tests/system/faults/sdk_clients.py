@@ -4,8 +4,6 @@ The checker applies its strictest rules: no record of the producer is lost, dupl
 without a group skips nothing, and goes back only if records were lost.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 It uses only what the first version of RedBroker had. `handler_checker.py` compares what it has handled.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Transactions of the SDK: a writer, and a chain from one topic to another."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

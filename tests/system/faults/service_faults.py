@@ -1,7 +1,5 @@
 """Faults behind the model of Redis Cloud (`tests/support/service.py`). Its clients keep their connections."""
 
-from __future__ import annotations
-
 import time
 
 from tests.support.service import Service

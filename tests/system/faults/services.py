@@ -1,7 +1,5 @@
 """Services with drawn options as the load of a run, and the faults of their processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The storage of `--voters`: shards of three copies each, and the voters that select their masters."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import signal

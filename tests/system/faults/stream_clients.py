@@ -11,8 +11,6 @@
 `find_anomalies` compares these topics at the end. Each record must have each of its effects exactly once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

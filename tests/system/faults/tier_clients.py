@@ -3,8 +3,6 @@
 They begin at the log start offset or at a random one, read some thousand records, and begin again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Faults of runs with tiered topics: the bucket fails, or a worker does while it copies records to it."""
 
-from __future__ import annotations
-
 from tests.support.bad_bucket import BadBucket
 from tests.support.servers import wait_until
 from tests.system.faults.nemesis import Begin, Fault, Nemesis, Skipped

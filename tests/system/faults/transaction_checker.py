@@ -16,8 +16,6 @@ its line before it sends the request to commit.
 A chain reads records, and writes one output for each in the transaction that also has the offsets.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass

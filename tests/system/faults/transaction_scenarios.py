@@ -4,8 +4,6 @@ They test the checker: it must find an anomaly with the wrong part, and none wit
 as workers do. Each scenario returns the checker's result for its own history.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

@@ -6,8 +6,6 @@ A chain reads committed records, writes one record for each, and stores its offs
 chains share a group, so a chain that was paused meets another one that has its partitions now.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """What a check has found: anomalies by name, and how much was checked."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """An earlier version of RedBroker from the git history, with an environment of its own in `build/versions`."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ y ──────────────────────────
 master ────────────────────────────────────── killed                `swap`: only y may replace it
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 

@@ -4,8 +4,6 @@ x ── stopped: no longer in sync ── continues ──►  WAIT counts it
 y ──────────────────────────────── stopped ────►  it lacks the next records, but is in sync: it replaces the master
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """The table of loss windows: each scenario measured with acks=1 and acks=all, compared with Kafka's guarantees."""
 
-from __future__ import annotations
-
 import tempfile
 from collections.abc import Awaitable, Callable
 from pathlib import Path

@@ -3,8 +3,6 @@
 A run stops its processes by their ids. A restarted server uses its old data folder.
 """
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import os

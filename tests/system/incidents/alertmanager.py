@@ -1,7 +1,5 @@
 """A real Alertmanager with grafana/alertmanager.yml, and a webhook that notes its notifications."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

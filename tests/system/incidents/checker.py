@@ -1,7 +1,5 @@
 """Compares what a person has seen with a row of the table. Each function yields what is wrong."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Evaluates the large numbers of the dashboards as Grafana's stat panel does, with its defaults."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

@@ -5,8 +5,6 @@
 3. `notify` gives the firing alerts to a real Alertmanager, in their order. Its timers run `SPEED` times as fast.
 """
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -1,7 +1,5 @@
 """Causes incidents, each on a stage of its own and most at once, and returns what a person has seen."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """One whole installation: Redis, two workers, the shop, PostgreSQL, the console, Prometheus and Alertmanager."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import html

@@ -1,7 +1,5 @@
 """The incidents, and what a person needs to see in each."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

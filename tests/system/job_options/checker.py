@@ -1,7 +1,5 @@
 """Compares a history with the job guides. Each rule has its promise as its docstring, and yields what breaks it."""
 
-from __future__ import annotations
-
 import itertools
 import math
 import re

@@ -1,7 +1,5 @@
 """What a drawn program can use, and what can happen to it. Add each new job option to `OPTIONS`."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections.abc import Collection, Sequence

@@ -1,7 +1,5 @@
 """What the user of a queue can observe. All times are seconds since the program began."""
 
-from __future__ import annotations
-
 import math
 import time
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 Commands run their own event loop, so the operator calls the functions behind `redbroker queue`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

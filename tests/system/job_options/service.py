@@ -1,7 +1,5 @@
 """One process of a drawn program. Its function `work` has the drawn options, and `assist` only those of the queue."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -3,8 +3,6 @@
 They are from the tables in docs/reference/details/queues.md ("Permissions"), teams.md and console.md.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

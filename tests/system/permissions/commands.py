@@ -1,7 +1,5 @@
 """The actions of a person: commands through the Kafka port, and the console."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from tests.support.command import command

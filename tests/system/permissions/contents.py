@@ -1,7 +1,5 @@
 """All that Redis holds, entry by entry, and the changes between two moments."""
 
-from __future__ import annotations
-
 import time
 from typing import Any, NamedTuple
 

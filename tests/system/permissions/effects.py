@@ -3,8 +3,6 @@
 A change that no rule knows is a fault. So a new key needs a rule here.
 """
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

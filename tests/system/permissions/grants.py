@@ -1,7 +1,5 @@
 """The permissions of a user as a plain set, and ACLs that give exactly these."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from random import Random
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The actions that rename the consumer group of team a, and delete it with its retry topic."""
 
-from __future__ import annotations
-
 from tests.system.permissions.actions import Action
 from tests.system.permissions.commands import run_command, use_console
 from tests.system.permissions.grants import NEW_RETRIES, OLD_RETRIES, on_group, on_topics

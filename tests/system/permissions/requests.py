@@ -1,7 +1,5 @@
 """Single requests to a worker. An app that is refused at its start never sends them, but another client can."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """What two teams have stored: each a queue with jobs of all kinds, and the first also an ordinary topic."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The actions of an app with a `kafka://` URL."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

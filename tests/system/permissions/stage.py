@@ -3,8 +3,6 @@
 Requests pass through the real codecs and dispatch. Only the login is left out: each connection is that of `PRINCIPAL`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ Workers, services, Redis and Prometheus are real, and the panels are Grafana's o
 is not: loader.py and the folder `page` stand in for it, so links are drawn but cannot be followed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Builds the page from Grafana's packages on npm, and takes pictures of it with Chromium."""
 
-from __future__ import annotations
-
 import contextlib
 import filecmp
 import json

@@ -1,7 +1,5 @@
 """Does for a dashboard what Grafana's server and loader do: chooses the variables, and runs the queries."""
 
-from __future__ import annotations
-
 import copy
 import json
 import re

@@ -1,7 +1,5 @@
 """Records scenarios, and serves them again. A recording is a folder with the database of a Prometheus."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import shutil

@@ -1,7 +1,5 @@
 """What can be recorded and drawn: installations, and the scenarios in which a Prometheus scrapes them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

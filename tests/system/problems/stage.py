@@ -1,7 +1,5 @@
 """A storage with a worker and a console, and what each view shows of it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import html

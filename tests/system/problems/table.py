@@ -1,7 +1,5 @@
 """The table of problems. Each scene causes one, or with `is_twin`, a situation that looks like it and is harmless."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Mapping

@@ -17,8 +17,6 @@ The time of a deadline lies between the two lines of `place` in the history, plu
 end of that span which cannot blame correct code.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple

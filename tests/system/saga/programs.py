@@ -6,8 +6,6 @@ The role is `service` or `customers`. A flaw changes the example:
     deadline-as-job  the deadline is a delayed job, which the checker must reject
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -6,8 +6,6 @@
 There is no worker, so only the service appends the deadlines. Each mishap waits for its effect, not for a time.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

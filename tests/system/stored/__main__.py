@@ -1,7 +1,5 @@
 """Lets a released version write a fixture, with its own code and environment: COMMIT."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 

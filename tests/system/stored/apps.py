@@ -1,7 +1,5 @@
 """A service, its queue and its streams. Each stops in the middle of its work, and a later version continues."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -3,8 +3,6 @@
 Released versions have run this module to write a fixture, and every later one runs it to read and finish that.
 """
 
-from __future__ import annotations
-
 import asyncio
 import hashlib
 import io

@@ -1,7 +1,5 @@
 """Delayed events that wait in Redis, in transactions and in an outbox. Releases up to 0.11 have none."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The types of services that have stopped, as `redbroker check` finds them. Releases up to 0.11 store none."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime

@@ -1,7 +1,5 @@
 """Streams with busy keys, typed state, a renamed store, and records that fail. Releases up to 0.7 have none."""
 
-from __future__ import annotations
-
 import json
 from enum import Enum
 from typing import Any

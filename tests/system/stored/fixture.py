@@ -14,8 +14,6 @@ A fixture contains
     facts.json    what `read` and `finish` returned in the version that stored the data, and where the folder was
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

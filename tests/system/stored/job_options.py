@@ -1,7 +1,5 @@
 """Jobs with tagged values, `expires`, `unique_until`, `skip_if_busy` and a limit per key. Up to 0.9, there are none."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

@@ -1,7 +1,5 @@
 """A running job set with a succeeded, a failed and a waiting member. Releases up to 0.9 have no sets."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from typing import Any
 

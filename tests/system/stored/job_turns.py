@@ -1,7 +1,5 @@
 """Jobs that wait for their turn, and jobs with time limits from their send. Releases up to 0.10 have neither."""
 
-from __future__ import annotations
-
 import asyncio
 from importlib.util import find_spec
 from typing import Any

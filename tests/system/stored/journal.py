@@ -1,7 +1,5 @@
 """A group with so many waiting records that a journal says which are done. Releases up to 0.11 store no journal."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """The service, process and handler of the members of a group. Releases up to 0.8 store none."""
 
-from __future__ import annotations
-
 from importlib.util import find_spec
 from typing import Any
 

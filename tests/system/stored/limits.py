@@ -3,8 +3,6 @@
 The starts that count for a rate expire within weeks, so only the fate of the jobs is compared.
 """
 
-from __future__ import annotations
-
 import asyncio
 from importlib.util import find_spec
 from typing import Any

@@ -1,7 +1,5 @@
 """The reports of records that Redis has lost. Releases up to 0.8 store none."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from redbroker.engine import Engine

@@ -1,7 +1,5 @@
 """A service with an outbox, an inbox, and a queue that an operator has paused. Releases up to 0.7 have none."""
 
-from __future__ import annotations
-
 import json
 from importlib.util import find_spec
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Which rows of an outbox are meant for an embedded storage. Releases up to 0.8 store nothing about that."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 from redbroker.engine import Engine

@@ -1,7 +1,5 @@
 """What the list of problems remembers of services that have ended. Releases up to 0.10 have no such list."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

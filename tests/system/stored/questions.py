@@ -1,7 +1,5 @@
 """Requests that wait in a queue, and whose caller has died. Releases up to 0.11 have no requests."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Dismissed dead letters, repairs for one group, and a renamed group. Releases up to 0.8 have none of these."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection, Mapping
 from importlib.util import find_spec

@@ -1,7 +1,5 @@
 """A stream application that is reset after resent dead letters. Releases up to 0.8 store nothing about these."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from pathlib import Path

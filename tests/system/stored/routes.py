@@ -1,7 +1,5 @@
 """Streams with copies, replaced rows of a table, and emptied windows. Releases up to 0.8 have none of these."""
 
-from __future__ import annotations
-
 import json
 from importlib.util import find_spec
 from typing import Any

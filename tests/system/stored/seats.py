@@ -1,7 +1,5 @@
 """A stream application to which a join was added, so that it has a partial copy. Releases up to 0.8 have none."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A group that has skipped events, and was renamed with `formerly=`. Releases up to 0.9 store neither."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """A window that waits for a slow topic, and tables that stay reference data after a reset. Up to 0.10, none do."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from importlib.util import find_spec

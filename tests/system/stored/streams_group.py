@@ -1,7 +1,5 @@
 """A streams group (KIP-1071) with a static member that is away. No client in Python has its protocol."""
 
-from __future__ import annotations
-
 import socket
 import struct
 from importlib import import_module

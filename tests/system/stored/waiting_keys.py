@@ -1,7 +1,5 @@
 """A group whose keys wait for a fix, and the note of what is done behind them. Releases up to 0.10 store no note."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Streams with built-in aggregates, a raised grace, reference data and old results. Releases up to 0.9 have none."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 from importlib.util import find_spec
 from typing import Any

@@ -1,7 +1,5 @@
 """Installs from a wheel and from a git URL, with this Python and the newest one. The URL names the last commit."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

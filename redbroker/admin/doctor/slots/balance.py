@@ -1,7 +1,5 @@
 """Finds a master that is much fuller than others. Redis evens out only the numbers of slots, whatever their sizes."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Runs the checks of hash slots. They find nothing unless the storage is a Redis Cluster."""
 
-from __future__ import annotations
-
 import contextlib
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 The sizes of logs come from the survey, which has read them anyway. Only queues and stream tasks have other large keys.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple

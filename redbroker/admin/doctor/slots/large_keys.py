@@ -3,8 +3,6 @@
 No finding changes the exit code of `redbroker doctor`, even with `--strict`: nothing fails until a slot is moved.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Describes a move that has stopped, with the commands that end it."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

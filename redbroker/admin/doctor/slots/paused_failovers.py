@@ -1,7 +1,5 @@
 """Finds replicas that cannot be promoted, as an interrupted move of slots leaves them."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.engine.health.findings import Finding

@@ -1,7 +1,5 @@
 """Chooses a few slots whose moves even out the memory of masters. Pure arithmetic."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 

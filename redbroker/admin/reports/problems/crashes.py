@@ -4,8 +4,6 @@ A process has crashed if it has ended with an error, or has fallen silent withou
 crash loop if it has started and crashed three times, one after another, within 30 minutes, and last within 10.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Sequence
 from typing import TYPE_CHECKING, NamedTuple

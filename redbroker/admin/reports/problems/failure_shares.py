@@ -1,7 +1,5 @@
 """Which share of the work fails, and with which error. It adds up what the running processes report."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING

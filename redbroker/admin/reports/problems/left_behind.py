@@ -1,7 +1,5 @@
 """Work that a group has passed without doing it: dead letters, events of an unexpected type, and dropped records."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from functools import partial

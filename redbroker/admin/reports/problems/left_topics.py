@@ -1,7 +1,5 @@
 """Topics that a group no longer reads, but in which it still has offsets."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

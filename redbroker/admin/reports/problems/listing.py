@@ -1,7 +1,5 @@
 """Puts the list of problems together, and shows on the map of services which parts have one."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING

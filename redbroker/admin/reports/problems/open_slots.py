@@ -1,7 +1,5 @@
 """The hash slots of a Redis Cluster whose move has stopped half way, and what RedBroker stores in them."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """Delayed events whose time has long passed, or that are kept back. Those that are not due yet are no problem."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Selects the problems that a view of one service or group shows."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Loads what Redis, the voters and the heartbeats of the workers show. storage.py makes problems of it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

@@ -1,7 +1,5 @@
 """What a group is to its operator, how to retire it, and how long a dismissal of its lag lasts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

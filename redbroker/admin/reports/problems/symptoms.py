@@ -1,7 +1,5 @@
 """Decides when the work in a link or an outbox is late. That is the key `health` of the map of services."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import get_args
 

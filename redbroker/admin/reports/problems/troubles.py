@@ -3,8 +3,6 @@
 If another problem says already that this work is held up, it gets the reason instead.
 """
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Records that were deleted before a group has read them, or soon will be; deleted dead letters; expired offsets."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports.problem_rows import Problem, Severity, Subject, build_problem

@@ -1,7 +1,5 @@
 """Why work waits. `symptoms.py` says which links and outboxes are late; those with one cause become one problem."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence

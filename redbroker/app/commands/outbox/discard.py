@@ -1,7 +1,5 @@
 """`redbroker outbox discard`: deletes an event that waits."""
 
-from __future__ import annotations
-
 from redbroker.app.commands import TARGET, Argument
 from redbroker.app.commands.outbox.shared import DRY_RUN, FORMAT, YES, Output, Table, fail
 from redbroker.base.logs import to_string_or_base64

@@ -1,7 +1,5 @@
 """`redbroker outbox list`: shows the events that wait."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.commands import TARGET, Argument

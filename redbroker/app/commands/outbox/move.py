@@ -1,7 +1,5 @@
 """`redbroker outbox move`: gives the table of an outbox to the cluster of the app."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`redbroker outbox retry`: ends the backoff of failed events."""
 
-from __future__ import annotations
-
 from redbroker.app.commands import TARGET, Argument
 from redbroker.app.commands.outbox.shared import FORMAT, Output, Table, fail
 

@@ -1,7 +1,5 @@
 """What the subcommands of `redbroker outbox` share: the app's database, confirmation and output."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

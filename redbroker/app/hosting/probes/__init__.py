@@ -7,8 +7,6 @@
 Only an app with such a port imports them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from redbroker.app.hosting.host import Host

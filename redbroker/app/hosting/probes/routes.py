@@ -6,8 +6,6 @@
 /metrics   the app's metrics, and those in the default registry of `prometheus_client`
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Iterable

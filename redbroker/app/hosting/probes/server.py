@@ -3,8 +3,6 @@
 It shares the process with the app, so it limits the time, the memory and the open files that clients can use.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -3,8 +3,6 @@
 An app is alive unless a restart would help. So it is alive while Redis is unreachable, even if handlers wait for Redis.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A worker has one `SaslMechanism` of each kind. It has what the logins share, for
 `Exchange` for each login.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 
 __all__ = ["Exchange", "LoginFailed", "SaslMechanism"]

@@ -5,8 +5,6 @@ minute. If this fails, the old keys stay in use. If there are none yet, because 
 worker started, `run` tries again until it has them. Loading runs in a thread and has limits for time and size.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging
@@ -173,7 +171,7 @@ def parse_key_set(content: bytes) -> dict[str | None, AllowedPublicKeys]:
     """Return the keys for signatures by key id. Raises `ValueError` if there is none. Unknown types are skipped."""
     try:
         members = list(json.loads(content)["keys"])
-    except (ValueError, LookupError, TypeError, RecursionError):
+    except ValueError, LookupError, TypeError, RecursionError:
         raise ValueError("it is not a JSON Web Key Set") from None
     keys: dict[str | None, AllowedPublicKeys] = {}
     for member in members:
@@ -181,7 +179,7 @@ def parse_key_set(content: bytes) -> dict[str | None, AllowedPublicKeys]:
             key_id = member.get("kid")
             use = member.get("use", "sig")
             public_jwk = PyJWK({name: member[name] for name in PUBLIC_FIELDS[member["kty"]]})
-        except (PyJWTError, LookupError, TypeError, AttributeError):
+        except PyJWTError, LookupError, TypeError, AttributeError:
             continue  # for example a secret key, or another curve
         if use == "sig" and isinstance(key_id, str | None):
             keys.setdefault(key_id, public_jwk.key)

@@ -4,8 +4,6 @@ A token is a JSON Web Token (RFC 7519). Its signature, issuer, audience and time
 check off. Only asymmetric algorithms are accepted, and the key always comes from the key set of the settings.
 """
 
-from __future__ import annotations
-
 import logging
 import re
 import time

@@ -1,7 +1,5 @@
 """Logins with PLAIN: the client sends its password, and the worker compares it with the SCRAM credentials."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.broker.logins.passwords import PasswordChecks

@@ -1,7 +1,5 @@
 """Logins with SCRAM-SHA-256 and SCRAM-SHA-512."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.broker.logins.sasl import Exchange, LoginFailed, SaslMechanism

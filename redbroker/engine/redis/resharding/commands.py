@@ -4,8 +4,6 @@ None of them is `redis-cli --cluster fix`. If two servers have keys of a slot, t
 the owner, and only then moves the rest. Meanwhile half a partition is served, and the other server can delete the log.
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterable, Sequence
 from math import ceil

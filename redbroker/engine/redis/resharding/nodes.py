@@ -1,7 +1,5 @@
 """Asks each server of a Redis Cluster about itself: only it knows its open slots, its version and its memory."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Mapping
@@ -114,7 +112,7 @@ async def _ask_node(node: Node, access: Access) -> tuple[Node, list[Node]]:
     commands = (("INFO",), ("INFO", "commandstats"), ("CLUSTER", "INFO"), ("CLUSTER", "NODES"))
     try:
         *info_replies, nodes_reply = await ask(node.address, access, *commands, optional=3)
-    except (OSError, KafkaError):
+    except OSError, KafkaError:
         return node, []
     info: dict[str, str] = {}
     for reply in info_replies:

@@ -1,7 +1,5 @@
 """Finds the slots that a move has opened and not closed. Only moves that go key by key open a slot."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, NamedTuple
 
@@ -64,6 +62,6 @@ async def _lacks_keys(view: ClusterView, node: Node, slot: int) -> bool:
         return False
     try:
         (key_count,) = await ask(node.address, view.access, ("CLUSTER", "COUNTKEYSINSLOT", slot))
-    except (OSError, KafkaError):
+    except OSError, KafkaError:
         return False
     return not key_count

@@ -3,8 +3,6 @@
 Until then, the scripts of the partition reject requests with UNSETTLED.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

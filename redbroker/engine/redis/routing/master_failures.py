@@ -9,8 +9,6 @@ It compares the masters with those that it has seen before:
 A process sends these requests only if it has stored delayed jobs in a Redis Cluster, and only after a change.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import TYPE_CHECKING, NamedTuple

@@ -1,7 +1,5 @@
 """Follows the topology: keeps a `Node` for each master, and the route table up to date."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -4,8 +4,6 @@ The cluster calls a replica "loading" only while its offset is 0. But a server t
 offset, for example a master that has given away its last slot. So the master of each new replica is asked.
 """
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 
@@ -52,7 +50,7 @@ async def _ask_master(master: Master, new_ids: set[str], access: Access) -> Mast
         return master
     try:
         (info,) = await ask(master.address, access, ("INFO", "replication"), timeout_s=TIMEOUT_S)
-    except (OSError, KafkaError):
+    except OSError, KafkaError:
         return master
     synced_names = {name for name, offset in parse_replication_clients(info).items() if offset}
     loading_ids = set()

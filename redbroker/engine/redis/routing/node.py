@@ -1,7 +1,5 @@
 """The connections to one master."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

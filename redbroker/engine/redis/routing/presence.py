@@ -7,8 +7,6 @@ A check seldom finds anything new. So the members of a group first share a probe
 of a member's last check and no closed connection, the result of that check still holds.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Sequence
@@ -92,7 +90,7 @@ class PresenceConnection(Connection):
                     continue
                 self.last_reply_s = self._loop.time()  # not for messages: proxies count only commands as activity
                 self.pending.popleft().receive(reply)
-        except (hiredis.ProtocolError, IndexError):  # a slot has moved just when its subscription began or ended
+        except hiredis.ProtocolError, IndexError:  # a slot has moved just when its subscription began or ended
             self.abort(ConnectionError("an unexpected reply"))
 
 

@@ -8,8 +8,6 @@ The same happens after NOSCRIPT (the scripts are sent again with their source), 
 delay).
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any, Protocol
 

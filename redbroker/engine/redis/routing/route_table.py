@@ -1,7 +1,5 @@
 """Where the commands of each hash slot go: to a pipeline of its master, or to a `RetryQueue` in its place."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import NamedTuple

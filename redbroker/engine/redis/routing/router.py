@@ -1,7 +1,5 @@
 """What pipelines need from the storage: new connections, and a decision about each rejected command."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 

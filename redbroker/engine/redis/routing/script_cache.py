@@ -1,7 +1,5 @@
 """The scripts that this process has called, and the encoded beginnings of their calls."""
 
-from __future__ import annotations
-
 from redbroker.engine.redis.resp import ScriptPrefix
 from redbroker.engine.scripts import Script, for_database
 

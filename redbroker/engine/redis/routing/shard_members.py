@@ -15,8 +15,6 @@ Redis 7.0 does not report to which shard a replaced master belongs, or a replica
 remembered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

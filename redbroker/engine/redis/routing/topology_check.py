@@ -9,8 +9,6 @@ Two set-ups need a new connection for each poll, unless the process is idle:
     voters        only they know their state, and their port keeps too few connections for all processes
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from typing import TYPE_CHECKING
@@ -106,7 +104,7 @@ class TopologyCheck:
             address = topology.masters[0].address
             try:
                 (reply,) = await ask(address, self._access, ("INFO", "replication"))
-            except (OSError, KafkaError):
+            except OSError, KafkaError:
                 return {}
             return {str(address): reply}
         calls = self._storage.each_master("INFO", "replication", fail_fast=True)

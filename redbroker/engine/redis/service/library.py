@@ -8,8 +8,6 @@ A master that follows another one for a moment keeps its token. So the last argu
 epoch that its process has seen. If the stored one is lower, a new one begins.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 from functools import cache

@@ -4,8 +4,6 @@ A script can run on the old master, and its WAIT on the new one, which then conf
 token of each script's shard (`library.py`) is read before the script and after WAIT. If it changes, all run again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Calls functions instead of the scripts that read INFO, and checks at the start that this is safe."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Sequence

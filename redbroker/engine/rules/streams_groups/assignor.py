@@ -12,8 +12,6 @@ are fewer standby tasks if there are too few processes. As in Kafka, tags and ra
 no warm-up tasks. Equal arguments have equal results.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Iterable, Mapping, Set

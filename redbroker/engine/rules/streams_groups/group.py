@@ -10,8 +10,6 @@
 A change of members, topics or configs increases the group epoch. `heartbeat.py` has the events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any

@@ -6,8 +6,6 @@ it. The machine creates no topics: its response names those that are missing.
 The first member sets the topology. As in Kafka 4.4, it stays until the group is deleted, or becomes a classic group.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -11,8 +11,6 @@
 The time is about linear in the size of the topology, and does not depend on the numbers of partitions.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import ChainMap
 from collections.abc import Iterable, Mapping, Sequence

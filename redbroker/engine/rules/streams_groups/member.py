@@ -9,8 +9,6 @@ A member that changes the role of a task keeps it meanwhile, so that it need not
 no member ever has a warm-up task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields, replace
 from typing import Any

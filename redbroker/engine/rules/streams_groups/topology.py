@@ -4,8 +4,6 @@ Two topologies are equal if their epochs and their subtopologies are equal. As i
 does not count, but the order of each list in a subtopology does.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Decodes the unfinished jobs of a queue for `redbroker check`: those in its logs, and the delayed ones."""
 
-from __future__ import annotations
-
 import json
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Reports with the jobs that wait beside the log."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports.delayed_search import DelayedMatches, parse_needles, search_delayed

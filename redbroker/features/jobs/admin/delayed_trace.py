@@ -1,7 +1,5 @@
 """Finds the jobs of a trace that were not in a log when its search began: delayed ones, and those with a unique key."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The limits of a queue and of its functions, as commands, the console and the metrics show them."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Literal, NotRequired, TypedDict

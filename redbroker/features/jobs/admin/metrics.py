@@ -1,7 +1,5 @@
 """The metrics of running and limited jobs that a worker exports."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

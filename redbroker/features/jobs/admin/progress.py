@@ -1,7 +1,5 @@
 """Loads what a queue or another share group has done with some records, for `admin/reports/progress.py`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

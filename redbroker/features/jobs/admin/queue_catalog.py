@@ -3,8 +3,6 @@
 Where a type allows None, it means that the queue does not exist.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.reports.catalog import Report

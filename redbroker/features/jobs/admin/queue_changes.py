@@ -1,7 +1,5 @@
 """Changes queues and their jobs for `OverRedis`, and writes the audit lines. `queues.py` checks the permissions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

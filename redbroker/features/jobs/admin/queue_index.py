@@ -1,7 +1,5 @@
 """The function that builds each report about queues, by the name of the report."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from redbroker.admin.reports.index import Builder, bind

@@ -1,7 +1,5 @@
 """Empties or deletes a job queue as a whole."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 

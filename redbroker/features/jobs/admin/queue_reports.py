@@ -5,8 +5,6 @@ A queue with priorities also reads `NAME.high` and `NAME.low`. Jobs that failed 
 The modules of jobs are imported only when a report needs them. Otherwise, each worker and command would load pydantic.
 """
 
-from __future__ import annotations
-
 import codecs
 import contextlib
 import time

@@ -4,8 +4,6 @@ All functions for one queue raise GROUP_ID_NOT_FOUND, with a similar name if the
 unique string, its id, its record (`mails:0:42`), or the name of a schedule.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Sends dead letters that are jobs again, so that they keep their unique string and their stored result."""
 
-from __future__ import annotations
-
 import contextlib
 import time
 from collections.abc import Collection

@@ -1,7 +1,5 @@
 """Ends the backoff of many jobs that wait for their next attempt, over Redis or through the port."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, NamedTuple
 
 from redbroker.base.types import split_into_chunks

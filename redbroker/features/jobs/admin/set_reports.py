@@ -3,8 +3,6 @@
 As in queues.py, the modules of jobs are imported only when a report needs them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING, TypedDict
 

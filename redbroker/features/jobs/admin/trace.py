@@ -1,7 +1,5 @@
 """What a trace shows of a job: its id, its function, and how it has ended."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.trace.lines import Outcome

@@ -6,8 +6,6 @@ It has the form of an error, so to other readers the job has failed. The caller 
 that it has declared itself. It imports nothing, and runs no constructor.
 """
 
-from __future__ import annotations
-
 import orjson
 from pydantic_core import to_json
 

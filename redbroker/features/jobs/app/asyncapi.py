@@ -1,7 +1,5 @@
 """Describes a queue in the AsyncAPI document of its app."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from redbroker.app.declarations.asyncapi import JSON, Document

@@ -4,8 +4,6 @@ begin ─► running: report, start_renewal ─► store_failure, store_result
               ▲── cancel, from any process
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

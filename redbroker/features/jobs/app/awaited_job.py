@@ -5,8 +5,6 @@ process that waits for the result asks from time to time what has become of the 
 that ended it, or Redis, has stopped meanwhile.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError

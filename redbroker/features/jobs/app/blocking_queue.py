@@ -3,8 +3,6 @@
 Its calls run in the event loop of the app, see `AppLoop`.
 """
 
-from __future__ import annotations
-
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypedDict, TypeVar, Unpack, overload
 

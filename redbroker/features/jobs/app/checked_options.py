@@ -1,7 +1,5 @@
 """Checks the options of one job. `Queue.send`, `Queue.every` and the outbox all do it here."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -3,8 +3,6 @@
 `ShareReader` returns these jobs with a lock. If that ends before the dead letter is stored, another process continues.
 """
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The decorator `@queue.function`, and what type checkers know of it."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any, Concatenate, ParamSpec, Protocol, TypeVar, overload

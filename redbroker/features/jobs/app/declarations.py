@@ -1,7 +1,5 @@
 """What an app needs to declare queues and to find jobs. Only `RedBroker.queue` and `RedBroker.job` import this."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Any, TypeVar, cast
 

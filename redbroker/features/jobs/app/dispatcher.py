@@ -4,8 +4,6 @@ The rule is asked when a job arrives, when a slot is free, when a permit is refu
 docs/internals/jobs.md draws the life of a job.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from collections import defaultdict

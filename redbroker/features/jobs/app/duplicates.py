@@ -5,8 +5,6 @@ gets a result which names the earlier job. Storing a result is atomic with a can
 The result has the form of an error, which versions that do not follow it can show.
 """
 
-from __future__ import annotations
-
 import re
 
 from redbroker.features.jobs.app.job_results import encode_error

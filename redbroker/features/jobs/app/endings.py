@@ -4,8 +4,6 @@ Each job that ends in this process passes `JobEndings.end` before it is acknowle
 no `result=`. If the process dies in between, another one gets the job, and ends it again.
 """
 
-from __future__ import annotations
-
 import logging
 from typing import TYPE_CHECKING, Literal
 

@@ -1,7 +1,5 @@
 """Runs each job that has got a slot, in its own task: takes its permit, and passes it to the processor."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from functools import partial

@@ -1,7 +1,5 @@
 """Logs and lists a call to Redis that fails and is repeated, while jobs of a queue wait for it."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 
 from redbroker.base.folded_log import REMINDER_S

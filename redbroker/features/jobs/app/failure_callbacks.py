@@ -6,8 +6,6 @@ So if the process dies during the call, another one gets the job, and calls the 
 be what ends the process. Therefore its last call comes after the acknowledgement.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

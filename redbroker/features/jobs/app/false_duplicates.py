@@ -1,7 +1,5 @@
 """Warns when a job is dropped for its `unique` key, although the job that has the key does something else."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math
@@ -57,7 +55,7 @@ class FalseDuplicates:
         try:
             async with timeout(CHECK_TIMEOUT_S):
                 comparison = await store.compare_unique(owner.topic, owner.id, owner.unique, purpose.digest)
-        except (KafkaError, TimeoutError):
+        except KafkaError, TimeoutError:
             self._checked.clear()
             self._paused_until_s = asyncio.get_running_loop().time() + PAUSE_S
             return

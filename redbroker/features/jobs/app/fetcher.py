@@ -4,8 +4,6 @@ A process locks only jobs that it can start soon: as many as it runs at once, an
 in `SOON_S`. These additional jobs are the prefetch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

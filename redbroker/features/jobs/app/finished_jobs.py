@@ -1,7 +1,5 @@
 """Lets each process that runs jobs delete the finished ones, so that a queue needs no `redbroker worker`."""
 
-from __future__ import annotations
-
 import logging
 import random
 from collections.abc import Callable

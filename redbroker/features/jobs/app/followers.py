@@ -4,8 +4,6 @@ A follower starts when the job before it has ended (`engine/lua/lib/delayed.lua`
 job waits for the follower, neither could continue. So the follower then starts at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

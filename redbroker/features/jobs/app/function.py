@@ -8,8 +8,6 @@ resize.blocking.send(7)                         # without async
 resize(7)                                       # a call in this process, without a job
 """
 
-from __future__ import annotations
-
 import functools
 from collections.abc import Callable, Coroutine, Mapping
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack

@@ -1,7 +1,5 @@
 """The jobs that this process has locked, and has not finished yet."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """What a worker knows about the job that it handles."""
 
-from __future__ import annotations
-
 from asyncio import CancelledError
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime

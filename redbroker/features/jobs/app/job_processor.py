@@ -12,8 +12,6 @@ The job remains locked until one of these is done. So if this process dies, anot
 `endings.py` stores what has become of a job that ends for good.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

@@ -5,8 +5,6 @@
 !<text>       it raised this error in its last attempt
 """
 
-from __future__ import annotations
-
 import functools
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine

@@ -1,7 +1,5 @@
 """Lists what the jobs of a queue can have, and what its functions accept."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, cast

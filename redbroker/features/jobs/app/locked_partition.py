@@ -7,8 +7,6 @@ One call for acknowledgements is in flight at a time. Jobs that are finished mea
 because Redis is unreachable, it is repeated. That helps until another process has locked the jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

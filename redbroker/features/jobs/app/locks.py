@@ -1,7 +1,5 @@
 """Keeps the locks that this process has on the jobs of one queue, and cancels a job whose lock is lost."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -5,8 +5,6 @@ partitions of the queue. So it has work while there are jobs in any of them, and
 waits until the group removes that member.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import socket

@@ -1,7 +1,5 @@
 """The arguments of `app.queue(…)`, checked when the queue is declared."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any

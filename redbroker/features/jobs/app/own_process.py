@@ -6,8 +6,6 @@
 Only bytes pass between them. So values and results need not be picklable, and large results cost the app nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars

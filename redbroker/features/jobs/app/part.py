@@ -3,8 +3,6 @@
 A process that only sends loads this module, too. So the runner is imported only for a worker, by `import_runners`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Mapping

@@ -5,8 +5,6 @@ child process, it could begin together with the jobs of later spans. So such a p
 a new one. It keeps its lock for that: if it went back to the queue, it could be late in the same way for ever.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterable
 

@@ -1,7 +1,5 @@
 """Prepares a queue on brokers that have only share groups, or refuses it: Apache Kafka, and older workers."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import TYPE_CHECKING

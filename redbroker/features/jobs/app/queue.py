@@ -11,8 +11,6 @@ await emails.send(Email("ann"), delay="30m")                # later: waits in Re
 A queue without `value=` can have many functions instead of one worker: see function.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

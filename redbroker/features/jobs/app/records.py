@@ -1,7 +1,5 @@
 """Turns the batches of a queue into the records of its jobs."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial

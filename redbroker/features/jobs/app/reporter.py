@@ -3,8 +3,6 @@
 A job only adds to numbers in memory. While there are jobs, what has changed is stored every few seconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import heapq
 import logging

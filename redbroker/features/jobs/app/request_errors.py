@@ -1,7 +1,5 @@
 """What `Queue.request` raises if it gets neither a reply nor an answer."""
 
-from __future__ import annotations
-
 from redbroker.features.jobs.app.job_results import JobError
 
 __all__ = ["RequestFailed", "RequestTimeout"]

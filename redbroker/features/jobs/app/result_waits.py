@@ -1,7 +1,5 @@
 """Notifies the runner of a job when that job waits for the result of another one: in a task, a thread or a child."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 from collections.abc import Awaitable, Callable

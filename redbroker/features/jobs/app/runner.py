@@ -7,8 +7,6 @@
 Meanwhile, `JobLocks` renews the locks of the waiting and running jobs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

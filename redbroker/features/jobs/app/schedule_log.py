@@ -1,7 +1,5 @@
 """Says at the start when each declared schedule runs, and warns if its author may have meant Django's time zone."""
 
-from __future__ import annotations
-
 import logging
 import sys
 from datetime import datetime

@@ -5,8 +5,6 @@ to send the job then. Redis lets one of them do it. If no worker runs at some of
 sends one job for all of them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine

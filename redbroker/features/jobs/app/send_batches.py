@@ -4,8 +4,6 @@ The jobs share the cost of the call, of its time limit and of its retries. None 
 sent one at a time, each sender makes its own call, which saves the task of a batch.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Hashable, Sequence

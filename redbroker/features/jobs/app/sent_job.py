@@ -4,8 +4,6 @@ The sender of a job with `result=` stores where it is. So another process can ta
 find out that it has ended without a result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Names the creator of a job set, so that its retry finds its set."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from redbroker.app.calls.log_fields import get_current_record, log_fields

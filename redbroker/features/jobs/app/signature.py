@@ -6,8 +6,6 @@ Arguments are stored by name, and only if the sender has passed them. So a later
 in another order, and can have more with a default. If plain JSON would change an argument, see values/.
 """
 
-from __future__ import annotations
-
 import copy
 import functools
 import inspect

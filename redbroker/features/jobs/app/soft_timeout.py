@@ -1,7 +1,5 @@
 """The exception of `soft_timeout_s`, and how `app.test()` raises it. For children, see `processes/soft_limit.py`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import threading

@@ -3,8 +3,6 @@
 Limits, outages and lent slots only report facts. `dispatcher.py` collects them, and carries out the decision.
 """
 
-from __future__ import annotations
-
 from enum import Enum, auto
 from typing import NamedTuple
 

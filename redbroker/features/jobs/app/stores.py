@@ -1,7 +1,5 @@
 """Chooses the `QueueStore` for the engine of an app."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, cast
 

@@ -1,7 +1,5 @@
 """Lists the jobs of a function for `app.test()`."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any

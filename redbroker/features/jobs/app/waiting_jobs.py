@@ -4,8 +4,6 @@ They wait in Redis beside the partition, see `engine.delayed`. Jobs with a uniqu
 Redis finds the other job with this key, also after partitions were added.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """What a process runs for a queue: the one function of `@queue.worker`, or all of `@queue.function`."""
 
-from __future__ import annotations
-
 import contextlib
 import inspect
 from collections.abc import Callable

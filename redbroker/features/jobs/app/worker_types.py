@@ -3,8 +3,6 @@
 `app/calls/handler_types.py` explains how.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Generic, Never, overload
 

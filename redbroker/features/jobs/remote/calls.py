@@ -1,7 +1,5 @@
 """Sends the `Calls` of all queues of a process. Those that arrive during a request go together with the next one."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -4,8 +4,6 @@ A session allows one request at a time, so a fetch that waits would hold up ackn
 cannot release a job for later, so the member keeps it locked during the backoff before its next attempt.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Locks jobs with LockJobs, which runs the `ShareReader` of the member in a worker."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -4,8 +4,6 @@ A worker handles the requests of a connection one after another, so each wait ha
 only a few of these. Further callers poll: their reads share a request, which is cheaper for many results.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from typing import TYPE_CHECKING, NamedTuple
@@ -59,7 +57,7 @@ class ResultWaits:
                     job_id=job_id,
                     max_wait_ms=math.ceil(wait_s * 1000),
                 )
-        except (KafkaError, TimeoutError):
+        except KafkaError, TimeoutError:
             self._paused_until_s = now_s() + PAUSE_S
             brokers.close_named_connections(connection_name)
             return Waited()

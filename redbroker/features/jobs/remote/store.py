@@ -1,7 +1,5 @@
 """The `QueueStore` of an app with a `kafka://` URL. It polls for schedules and cancellations."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """The limits for the arguments of `Calls` that their annotations cannot state."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Any
 

@@ -11,8 +11,6 @@
 * Above the quota to consume, no call begins that counts for it. Otherwise LockJobs could get nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from contextlib import nullcontext

@@ -1,7 +1,5 @@
 """Runs one of `Calls` for a client, after a check of its permissions, its arguments and its quota."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from time import time
 from typing import TYPE_CHECKING, Any, cast

@@ -6,8 +6,6 @@
 * A change of many jobs stops after 15 seconds, or far above the quota. A repeated request continues it.
 """
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from typing import Any
 

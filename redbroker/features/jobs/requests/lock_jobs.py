@@ -8,8 +8,6 @@
 * A member often locks a batch in parts. The response omits the batch that it has, at `known_offset` in `known_epoch`.
 """
 
-from __future__ import annotations
-
 import contextlib
 from typing import Any
 

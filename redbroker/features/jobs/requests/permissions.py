@@ -1,7 +1,5 @@
 """Which permissions the calls on a job queue need, and which topics a client can reach through them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 from uuid import UUID

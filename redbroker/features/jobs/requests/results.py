@@ -1,7 +1,5 @@
 """Gives the calls of a client the stored states and results of jobs, but only those of its own queue."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Sequence

@@ -3,8 +3,6 @@
 Another process may send them later, with its own permissions. So the client must be able to send each of them now.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -6,8 +6,6 @@
 * What it loads and returns counts for the quota to consume.
 """
 
-from __future__ import annotations
-
 import asyncio
 from typing import TYPE_CHECKING, Any
 

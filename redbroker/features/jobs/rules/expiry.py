@@ -11,8 +11,6 @@ For a job with `unique_until="start"`, leading zeros say what the time means. Re
     none   unknown, because version 0.10 has sent the job. It does not wait for the earlier one, or it might expire
 """
 
-from __future__ import annotations
-
 import math
 import re
 from datetime import datetime

@@ -3,8 +3,6 @@
 Digests are short, and have no spaces, whatever the key is. No function has a slash in its name.
 """
 
-from __future__ import annotations
-
 from hashlib import blake2b
 
 KEY_NAME_PATTERN = r"^/[0-9a-f]{12}/[0-9a-f]{20}$"

@@ -5,8 +5,6 @@ normal  4
 low     1          so jobs with a low priority always continue, even if the others never end
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 __all__ = ["PriorityOrder"]

@@ -10,8 +10,6 @@ Each time of the line happens once, as in Debian's cron, from which people know 
 Unlike there, "*/15 2 * * *" also runs on the day in spring that has no such hour.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from datetime import UTC, datetime, timedelta, tzinfo
 from typing import NamedTuple

@@ -6,8 +6,6 @@ The sender decides `result` and `expires`. The process that runs a job decides t
 the send itself are stored with the job.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Mapping

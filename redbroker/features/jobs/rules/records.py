@@ -1,7 +1,5 @@
 """What the record of a job says, and in which topics and partitions it can be."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import Literal, NamedTuple
@@ -166,7 +164,7 @@ def parse_function_name(value: bytes | None) -> str:
     """Return the name of the function that a job with this value calls. Raises ValueError if it is no such call."""
     try:
         name = from_json(value or b"")["function"]
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         name = None
     if not isinstance(name, str):
         raise ValueError('The queue has functions, so a job is JSON such as {"function": "name", "arguments": {}}.')

@@ -1,7 +1,5 @@
 """The ids of job sets, and the header with which a job names its set."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from typing import NamedTuple

@@ -4,8 +4,6 @@ find_next_time_ms("0 3 * * *", "Europe/Berlin", now_ms)       each day at 3:00 t
 find_next_time_ms("15m", "UTC", now_ms)                       0:00, 0:15, 0:30, …
 """
 
-from __future__ import annotations
-
 import re
 
 from redbroker.base.arguments import load_time_zone

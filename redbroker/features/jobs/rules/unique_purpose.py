@@ -1,7 +1,5 @@
 """Says what a job with a unique key is for, to distinguish a real duplicate from a job that only has its key."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

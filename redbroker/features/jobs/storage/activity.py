@@ -10,8 +10,6 @@
 A later version may add keys, and items at the end of a row. Kafka's clients and the SDK up to 0.7 report nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Decodes stored jobs for lists and changes. A worker decodes only so much that its other clients hardly wait."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING
 
@@ -36,7 +34,7 @@ def parse_job_start(start: bytes, value_bytes: int) -> tuple[bytes | None, bytes
         _, position = read_varint(start, position)  # its offset
         key_length, key_at = read_varint(start, position)
         value_length, value_at = read_varint(start, key_at + max(0, key_length))
-    except (IndexError, KafkaError):
+    except IndexError, KafkaError:
         return None
     value_end = value_at + min(value_length, value_bytes)
     if value_end > len(start):

@@ -1,7 +1,5 @@
 """The arguments and results of `Calls` as JSON, for the API CallQueues. Bytes are in base64."""
 
-from __future__ import annotations
-
 import functools
 import inspect
 from typing import Any, NamedTuple, get_type_hints

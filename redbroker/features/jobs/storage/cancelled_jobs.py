@@ -1,7 +1,5 @@
 """Keeps the cancelled jobs of a queue out of the dead letters that a worker copies for Kafka's share consumers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 

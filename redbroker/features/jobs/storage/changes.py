@@ -6,8 +6,6 @@ A job that was sent with a delay or a unique key first waits beside the log, amo
 offset there. It is appended to the log when it is due and a process has room for it.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

@@ -6,8 +6,6 @@ A restart or a failover can only take the latest writes. So if Redis has one job
 before that call. A call is therefore forgotten when its jobs are due, or when a later call shows its loss, too.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence

@@ -5,8 +5,6 @@ hash slot than its partition, so no script sees both. Mostly the state alone dec
 Otherwise `Deliveries` asks the partition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 

@@ -8,8 +8,6 @@ the append on its connection, and looks the offset up in Redis:
 This is only an attempt. Unless it has succeeded when the append has, the sender registers the job afterwards.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import TYPE_CHECKING
 from uuid import UUID

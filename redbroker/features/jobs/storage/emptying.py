@@ -1,7 +1,5 @@
 """Removes the jobs in the log that do not run, also while workers take others. Each job runs, or is counted here."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterable

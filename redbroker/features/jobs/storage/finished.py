@@ -10,8 +10,6 @@ Another group that has not read finished jobs holds them back, at most for the r
 Finished requests are trimmed after a minute, unless an ordinary job is before them.
 """
 
-from __future__ import annotations
-
 import logging
 from bisect import bisect_right
 from functools import partial

@@ -6,8 +6,6 @@ A set is in partition 0 of the topic of its final job. So one script both ends t
 Its members can be in any queue. All calls can be repeated, and none takes longer for a larger set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 

@@ -22,8 +22,6 @@ State and result of a job with `result=`: rb:{r:ID}:result
 The replies to the requests of one process are also published on the channel rb:{replies:ADDRESS}, see replies.py.
 """
 
-from __future__ import annotations
-
 
 class ResultKeys:
     """The key of the result of one job."""

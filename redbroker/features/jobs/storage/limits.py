@@ -3,8 +3,6 @@
 `lua/take_permits.lua` describes the data. The limits come with each call, from the code of the process.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -11,8 +11,6 @@ Jobs that wait can be in both: one with a delay or a unique key is appended when
 `name` is for `QueueChanges`. `attempt` is the last one that has begun. What is unknown, or does not apply, is None.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

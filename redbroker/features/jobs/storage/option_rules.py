@@ -4,8 +4,6 @@ Two kinds of limits exist. Those of Redis apply on every path. Those of workers 
 others. An app that uses Redis directly can exceed them, and gets a warning.
 """
 
-from __future__ import annotations
-
 from redbroker.base.errors import ErrorCode, KafkaError
 from redbroker.engine.shares.delayed import UNIQUE_KEY_BYTES_MAX
 from redbroker.features.jobs.storage.batches import HEADERS_MAX

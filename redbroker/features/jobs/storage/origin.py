@@ -1,7 +1,5 @@
 """What the sender of a job with `result=` stores of it, and what it receives instead of a result."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import orjson

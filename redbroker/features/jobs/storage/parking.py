@@ -3,8 +3,6 @@
 All calls raise KafkaError. They can be repeated, unless they lock jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 

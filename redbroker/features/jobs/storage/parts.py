@@ -1,7 +1,5 @@
 """What an engine has for all users of queues, also for mere senders: `engine.jobs`."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.features.jobs.storage.deliveries import Deliveries

@@ -1,7 +1,5 @@
 """The calls of `RedisStore` for job sets. `Calls` describes them in full."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

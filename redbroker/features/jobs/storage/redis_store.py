@@ -1,7 +1,5 @@
 """The `QueueStore` of an app that uses Redis directly. Workers run the calls of other apps with it, too."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """Ends the results of jobs that are removed together. Otherwise they would stay for weeks, or for ever if cancelled."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from bisect import bisect_left

@@ -1,7 +1,5 @@
 """Repeats calls to Redis that fail for a reason that can pass."""
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Awaitable, Callable

@@ -6,8 +6,6 @@ This is only a shortcut: each reply is also stored as a result. A worker that is
 nothing here. The caller then finds the result a little later, and names no address for a while.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

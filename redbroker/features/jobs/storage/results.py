@@ -8,8 +8,6 @@ All calls can be repeated. If a job has the id of a job of another queue, its st
 A call with a `delivery` changes nothing unless that is the current delivery of the job's own record: see deliveries.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

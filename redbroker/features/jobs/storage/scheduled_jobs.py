@@ -4,8 +4,6 @@ With `skip_if_busy`, each job has the name of its schedule as its unique key. A 
 version that does not know the header still runs the schedule, but skips no job.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.engine.shares.delayed import new_id

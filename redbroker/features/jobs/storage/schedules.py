@@ -5,8 +5,6 @@ that is due now (see delayed.py), and sets the next time. It does both by compar
 however many processes try.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Literal, NamedTuple
 
 from redbroker.base.types import TopicPartition

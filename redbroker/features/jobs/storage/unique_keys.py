@@ -1,7 +1,5 @@
 """Deletes the unique keys and the ids of finished jobs. Each send deletes a few, but a quiet queue has no sends."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.engine.keys import ShareKeys

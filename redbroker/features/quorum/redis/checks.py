@@ -3,8 +3,6 @@
 With voters, a missing copy or voter is a note: the others continue. A risk stops writes, or can lose records.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A process that knows the masters asks only one voter, and not their leader, whic
 too, unless this voter replies at once that it is current. A state that the process has is not sent again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

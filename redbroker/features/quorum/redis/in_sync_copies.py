@@ -5,8 +5,6 @@ It is only for messages, metrics and the check before an append. The copy list o
 have a write. What the voters have changed is logged here, too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import deque

@@ -9,8 +9,6 @@ master itself, so it does not matter whether this process knows the present stat
 for the replication id for which it was written.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Sequence
 from functools import lru_cache

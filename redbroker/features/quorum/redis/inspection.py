@@ -1,7 +1,5 @@
 """Asks the voters and the copies for what the rules of `checks.py` need."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import TYPE_CHECKING
@@ -38,7 +36,7 @@ async def _read_node_name(voter: str, access: Access) -> str:
     """Return the Kubernetes node of the voter `host:port`, or an empty string. Voters up to 0.9 do not report it."""
     try:
         (node_name,) = await ask(parse_address(voter), access, ("NODE",), timeout_s=REPLICA_TIMEOUT_S, optional=1)
-    except (OSError, KafkaError):
+    except OSError, KafkaError:
         return ""
     return bytes(node_name or b"").decode()
 

@@ -1,7 +1,5 @@
 """The permissions that the Redis user of voters needs. Voters need powerful commands, but read no records."""
 
-from __future__ import annotations
-
 from redbroker.engine.keys import copies_key
 from redbroker.engine.redis.permissions import COMMAND_IN_SCRIPT, format_check_request, format_rule
 from redbroker.engine.scripts import script

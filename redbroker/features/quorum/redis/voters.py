@@ -1,7 +1,5 @@
 """All that the engine calls if voters select its masters. It gets this from `engine/wiring.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Coroutine
 from typing import TYPE_CHECKING, Any
 

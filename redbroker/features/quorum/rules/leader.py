@@ -15,8 +15,6 @@ Voters are added and removed one at a time (Raft, section 4.1 of the dissertatio
 a voter.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 
 from redbroker.features.quorum.rules.state import QuorumState

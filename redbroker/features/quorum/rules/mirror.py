@@ -9,8 +9,6 @@ write, and the voters can take over at any time.
     join     a copy is back: wait until it has what was written before, then the state
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """What the voters report at one moment: who leads them, and which voter is down, emptied or behind."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

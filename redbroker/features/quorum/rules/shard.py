@@ -22,8 +22,6 @@ The copy list is a key on the master (`name_copies.lua`). It is replicated like 
 data: the replication id of the master for which it was written.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple

@@ -8,8 +8,6 @@ It is a few KB of JSON, so each entry contains all of it. There is no log of cha
       events   the last changes, for people
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -13,8 +13,6 @@ left to do.
 The term and the entry must be on disk before the voter replies.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from functools import lru_cache

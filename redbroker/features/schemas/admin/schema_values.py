@@ -3,8 +3,6 @@
 What cannot be shown as JSON stays bytes. So only `encode` raises, and nothing waits for long.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math
@@ -176,7 +174,7 @@ class SchemaValues:
 
         try:
             latest = await asyncio.wait_for(self._registry.run_in_thread(fetch_latest), within_s)
-        except (RejectedError, TimeoutError):  # the registry rejects an unknown subject
+        except RejectedError, TimeoutError:  # the registry rejects an unknown subject
             return None
         except UnavailableError as error:
             self._problem = f"{error}."

@@ -1,7 +1,5 @@
 """Reads the type of a skipped event from its schema, without the classes of the service."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.admin.skipped_events.record_types import UnknownTypeError

@@ -1,7 +1,5 @@
 """Chooses the class in a union by the name of its record. Pydantic would choose the first one whose fields fit."""
 
-from __future__ import annotations
-
 import copy
 import dataclasses
 import functools

@@ -1,7 +1,5 @@
 """Converts between the type of a topic and the plain values that Avro and Protobuf encode."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Judges what a schema changes in a value: rounding is right, a loss is refused, and the rest gets a warning."""
 
-from __future__ import annotations
-
 import logging
 import math
 from array import array

@@ -1,7 +1,5 @@
 """Converts between the declared type of a key or value and the bytes of its schema. None of this needs the registry."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

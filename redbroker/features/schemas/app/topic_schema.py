@@ -4,8 +4,6 @@
 unavailable, so that is never the failure of a record.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import copy

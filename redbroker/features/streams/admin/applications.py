@@ -1,7 +1,5 @@
 """Loads the stored descriptions of stream applications."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.base.errors import ErrorCode, KafkaError, suggest_similar_name

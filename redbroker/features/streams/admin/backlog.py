@@ -9,8 +9,6 @@ Most operations keep the timestamp of a record, so the timestamps of the waiting
 Otherwise, only an application that catches up with all that waited proves that nothing is left.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass, field

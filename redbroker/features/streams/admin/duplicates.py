@@ -5,8 +5,6 @@ corrected, and it has given the result before the reset. But with `timestamp=`, 
 it could be late. There, a copy that was not corrected is searched, and is skipped instead.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass, field

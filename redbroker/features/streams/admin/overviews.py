@@ -1,7 +1,5 @@
 """The part of stream applications in views of the whole cluster: readers of a topic, tasks, and memory."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import defaultdict
 from collections.abc import Iterator, Mapping

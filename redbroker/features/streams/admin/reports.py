@@ -1,7 +1,5 @@
 """The state of a stream application, for `redbroker streams describe` and the console. It is only read over Redis."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Mapping

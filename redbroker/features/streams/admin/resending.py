@@ -1,7 +1,5 @@
 """What to resend for a dead letter of a stream application."""
 
-from __future__ import annotations
-
 from redbroker.admin.dead_letters.letters import DeadLetter
 from redbroker.base.retry_topics import RESUME_HEADERS
 from redbroker.client.failure_headers import format_origin

@@ -1,7 +1,5 @@
 """Deletes the state of stream applications. This works only over Redis."""
 
-from __future__ import annotations
-
 from itertools import product
 from typing import TYPE_CHECKING
 

@@ -3,8 +3,6 @@
 They still count as arrivals. Otherwise their windows would close, and they would be late when they are sent again.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.base.advice import Advice

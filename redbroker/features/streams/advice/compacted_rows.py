@@ -7,8 +7,6 @@ A deleted row leaves a gap in the offsets. A later record has replaced it, in th
 records of the stream that are older than that part may miss it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The warnings about functions of the application that probably do not do what their author means."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable
 from os.path import basename

@@ -1,7 +1,5 @@
 """The warnings at the start of an app, about joins with tables whose results can differ from those of SQL."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import product
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 Keys are compared as encoded bytes. So `1` is not `{"id":1}`, and the order of the fields of a dict matters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from datetime import datetime
 from decimal import Decimal

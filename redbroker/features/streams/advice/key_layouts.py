@@ -1,7 +1,5 @@
 """Notices that two joined topics write the same JSON keys differently: with spaces, or in another field order."""
 
-from __future__ import annotations
-
 from itertools import combinations
 from typing import TYPE_CHECKING, NamedTuple
 

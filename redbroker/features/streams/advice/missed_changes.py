@@ -6,8 +6,6 @@
 This only warns. The change may have left the row as it was, so a count could rise although all results are right.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -9,8 +9,6 @@ The check runs then too: a producer that is behind can still cause a result whos
 Any other operation with `ttl` counts only the records that are so far out of order that they expire at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TYPE_CHECKING, Any, NamedTuple
 

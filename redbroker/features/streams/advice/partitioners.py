@@ -8,8 +8,6 @@ The app itself partitions a key as it encodes it. Where a topic meets such recor
 partitions, also if their producer writes them differently: `{"id": 1}` in place of `{"id":1}`.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Sequence
 from functools import lru_cache

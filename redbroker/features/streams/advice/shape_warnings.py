@@ -3,8 +3,6 @@
 The manual lists these shapes in docs/reference/details/streams.md#warnings-at-the-start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 

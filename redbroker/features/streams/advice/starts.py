@@ -1,7 +1,5 @@
 """The warnings about what a starting process finds in Redis."""
 
-from __future__ import annotations
-
 from redbroker.base.advice import Advice
 
 PARTITIONS_KEPT = Advice(

@@ -1,7 +1,5 @@
 """What advisers use of the task that they watch."""
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import TYPE_CHECKING, Protocol
 

@@ -1,7 +1,5 @@
 """The warnings about the times of records: those that are late, ahead of the clock, missing or unlikely."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -3,8 +3,6 @@
 Few matches can be intended, and a table can get its rows just after the start. So there is no warning without a cause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

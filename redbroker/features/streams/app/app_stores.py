@@ -1,7 +1,5 @@
 """Gives the queries of an app their reader of stores, which belongs to the engine of the current run."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.base.background import get_running_loop_or_none

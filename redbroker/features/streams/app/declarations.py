@@ -1,7 +1,5 @@
 """What an app needs to declare and query streams. Only an app with streams or an `application_id` imports this."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import datetime
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """The stores of an app, for queries from another event loop than its own, or from before it has connected."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Any
 

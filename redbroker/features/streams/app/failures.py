@@ -4,8 +4,6 @@ Dead letters look like those of subscriptions, with the application id as their 
 sends them again.
 """
 
-from __future__ import annotations
-
 import logging
 from bisect import bisect_left
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Looks at what the previous version has left in Redis, before a new one starts: waiting records, and stored values."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

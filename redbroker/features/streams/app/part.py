@@ -1,7 +1,5 @@
 """What the streams do in one run of their app: they prepare their topics, and have one runner."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Any

@@ -3,8 +3,6 @@
 Only the operations that are named here count as harmless. So a new operation is unsafe until it is added.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import TYPE_CHECKING
 

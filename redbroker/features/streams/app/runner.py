@@ -6,8 +6,6 @@ Consumer.getchunk ──► Task.add ──► Task.run     in redbroker/feature
         commits of the group, every second: only for its lag
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@
 Other records get neither a span nor headers: that would take longer than to process them.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Any

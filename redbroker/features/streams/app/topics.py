@@ -1,7 +1,5 @@
 """Prepares what the streams of an app need before they run: their stored description, and their topics."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Encodes what streams send to a topic whose types the app does not declare."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import repeat
 from typing import Any

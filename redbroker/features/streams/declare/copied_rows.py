@@ -1,7 +1,5 @@
 """The nodes that store the copy of a table, as a foreign-key join needs of its own: see `plan/layout/cycles.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

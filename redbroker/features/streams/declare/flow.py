@@ -1,7 +1,5 @@
 """What streams and tables have in common."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import datetime

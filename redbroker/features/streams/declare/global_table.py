@@ -7,8 +7,6 @@ Kafka Streams copies such a table to each process. Here, its own tasks store it 
 need from Redis: each batch makes one request per partition.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -8,8 +8,6 @@ Each method adds a node to the topology and returns a new object. Functions get 
 two parameters.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 from decimal import Decimal
 from functools import partial

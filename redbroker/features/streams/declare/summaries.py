@@ -1,7 +1,5 @@
 """Checks the arguments of `sum`, `mean`, `min`, `max` and `top`, and makes a `Summary` of them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, Protocol
 

@@ -4,8 +4,6 @@ users = app.table("users")
 users.filter(lambda user: user["active"]).to("active-users")
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from decimal import Decimal
 from typing import TYPE_CHECKING, Any, ClassVar, Literal, TypeVar, cast, overload

@@ -1,7 +1,5 @@
 """What an application has declared: a graph of operations, from source topics to others. See `plan/steps.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 orders.group_by_key().windowed_by(tumbling("1m"), late="orders-late").final().count().to("orders-per-minute")
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from decimal import Decimal

@@ -1,7 +1,5 @@
 """The warnings at the first start of a changed app that continues with its stored state."""
 
-from __future__ import annotations
-
 from redbroker.base.advice import Advice
 
 LOGGER = "redbroker.streams.continuation"

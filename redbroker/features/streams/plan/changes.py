@@ -1,7 +1,5 @@
 """What happens to stored state if an argument of an operation changes. The manual has this table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple

@@ -4,8 +4,6 @@ What older processes know stays in the description. So during a rolling deployme
 before, they find their stores again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import count
 from typing import TypeVar

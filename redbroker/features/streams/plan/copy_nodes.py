@@ -1,7 +1,5 @@
 """Adds the copies that `cycles.py` has planned to the draft of a plan, and names them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The step that cuts the cycles of a plan with copies, where results depend on time. See `cycles.py`."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from redbroker.features.streams.plan.copy_nodes import add_copies

@@ -9,8 +9,6 @@ The graph of nodes has no cycles. But connected nodes share a task, and a task c
                      └─► copy topic ─► stored copy ────┘             and waits for both topics
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import permutations

@@ -11,8 +11,6 @@ result's *deadline*: the stream time of the readers from which on the result its
     a lookup                     never: the table keeps the rows that it replaces (`state/stores/horizon.py`)
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import defaultdict

@@ -11,8 +11,6 @@ before the watermark, so a record in time finds its windows open. But on a fast 
 must close nothing for other records.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Describes a plan: for people, and for Redis, where the next version of the app finds it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from redbroker.features.streams.plan.delays import list_senders

@@ -1,7 +1,5 @@
 """Durations in the arguments of operations, such as `grace="10s"`."""
 
-from __future__ import annotations
-
 from redbroker.base.durations import DurationError, Span, span_to_ms
 from redbroker.base.errors import ErrorCode, KafkaError
 

@@ -8,8 +8,6 @@ time, or if a lookup reads the store itself: it does not see expired rows.
     table(ttl) ─► to_stream ─► merge ─► to_table  at its time: the last record of a key counts
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """A hash of the application's functions in an operation. It helps to find the operation in another version."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import suppress
 from functools import partial

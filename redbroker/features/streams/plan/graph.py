@@ -1,7 +1,5 @@
 """A graph of operations to which nodes can be added: the declaration of an app, or the draft of a plan's copies."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from redbroker.engine.metadata.topic import check_topic_argument

@@ -1,7 +1,5 @@
 """Groups of connected nodes. Each group of a plan is a subtopology."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Generic, Protocol, Self, TypeVar
 

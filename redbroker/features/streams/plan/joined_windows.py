@@ -4,8 +4,6 @@ A window is deleted from its store when it has closed, but it is still a row of 
 with changes after that, the join must still find it. So windows are kept until those that they are joined with close.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 

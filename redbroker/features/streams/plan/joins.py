@@ -5,8 +5,6 @@ left.join(right, combine, within="10m", grace="1m")
 left at 12:00 ──► right from 11:50 to 12:10, and 12:11 is the last chance for records that are out of order
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Finds the topics whose records meet records that the app has partitioned, by keys as it encodes them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import TYPE_CHECKING
 

@@ -7,8 +7,6 @@ that come after their time, such as those of closed windows.
     a delayed table    its rows count from when they come. So they must come before any later record is processed
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import product

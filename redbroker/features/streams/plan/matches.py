@@ -5,8 +5,6 @@ around it do. What is found keeps its name in Redis. So nothing is moved, and pr
 state.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A declaration and its plan have nodes and sources of their own, with the same na
 only they have the *planned* fields set.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import FrozenInstanceError, dataclass, field
 from datetime import datetime

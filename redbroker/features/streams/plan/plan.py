@@ -7,8 +7,6 @@ Nodes that are connected form a subtopology. A task is one partition of it: it r
 topics, and has its own state. Only internal topics connect subtopologies.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import cached_property

@@ -9,8 +9,6 @@ it reaches have events, and a topic without `timestamp=` that it does not reach 
 data also depends on their timestamps: see `state/reference_data.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
 from functools import partial

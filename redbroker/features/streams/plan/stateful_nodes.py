@@ -3,8 +3,6 @@
 A description has what is needed to recognise the node in another version of the app: see `matches.py`.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Mapping
 from hashlib import blake2b

@@ -4,8 +4,6 @@ Each step takes a plan and returns another one, and changes nothing. To plan a n
 for it, write a step that sets it with `Plan.with_changes`, and list the step after those whose results it reads.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import replace
 

@@ -4,8 +4,6 @@ Stores cannot move to another subtopology. So each topic stays in the subtopolog
 read a copy goes on with it, in whatever order the application now declares its operations.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.client.values.windowed_key import WindowedSerde

@@ -1,7 +1,5 @@
 """Which parts of a topology depend on time, and so must wait for each other. The others are spared the requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING

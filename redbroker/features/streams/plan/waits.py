@@ -7,8 +7,6 @@ The windows wait for all partitions of `sales`, an *event topic*. They do not wa
 up. Each task on the way waits, too. So its stream time shows the next ones up to when it has sent everything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Literal

@@ -10,8 +10,6 @@
 A window closes when the stream time reaches its end plus `grace`. Later records for it are late.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

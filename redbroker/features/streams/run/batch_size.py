@@ -4,8 +4,6 @@ One record can have thousands of results: partners in a join, or hopping windows
 before. If there are far more results than expected, the batch is undone, and processed in parts.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

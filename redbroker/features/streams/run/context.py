@@ -1,7 +1,5 @@
 """What operators use of their task."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:

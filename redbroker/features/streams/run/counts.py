@@ -1,7 +1,5 @@
 """Counts what operators do with records, per task. Metrics read the counts, and commits store the dropped records."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Hashable

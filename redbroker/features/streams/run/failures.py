@@ -1,7 +1,5 @@
 """What happens to a record that cannot be processed. The app decides it for each source."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """The functions that an application passes to operations: of the value, or of key and value, as in Kafka Streams."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import re

@@ -1,7 +1,5 @@
 """What every operator has in common. An operator is one node of the topology in one task."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Sequence
 

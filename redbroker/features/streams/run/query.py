@@ -7,8 +7,6 @@ async for key, total in spend.items(): ...
 Redis has only committed state, so a query never sees half a batch, also while another process takes over a task.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -9,8 +9,6 @@
 Rows keep their timestamps, in stores and in topics. Tasks that have no events go by these timestamps as usual.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Reads a few records of topics, to learn which times they cover."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Iterable, Sequence

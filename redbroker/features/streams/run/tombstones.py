@@ -4,8 +4,6 @@ The function is called first, because many handle None although their annotation
 not declared that it takes None, the record goes around it to a table that follows, or else it is dropped and counted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any

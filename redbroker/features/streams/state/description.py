@@ -5,8 +5,6 @@ print(app.topology.describe())
       [orders] ─► big (filter) ─► spend (count) ─► [totals]
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any
 

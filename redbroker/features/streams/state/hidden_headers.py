@@ -1,7 +1,5 @@
 """Headers that RedBroker adds to records within an app, and hides from the functions and topics of the app."""
 
-from __future__ import annotations
-
 from redbroker.base.types import ConsumerRecord
 from redbroker.features.streams.state.records import Headers
 

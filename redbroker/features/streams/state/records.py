@@ -1,7 +1,5 @@
 """Records on their way through a topology: columns, because a whole batch is then one call of `map`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 from itertools import compress
 from typing import Any, NamedTuple

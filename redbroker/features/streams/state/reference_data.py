@@ -10,8 +10,6 @@ Only a table without `timestamp=`, `history=` and `ttl=` is judged (`plan/refere
 `run/time_spans.py`, and `run/references.py` applies the role. Decision 53 has the reasons.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from types import MappingProxyType
 from typing import NamedTuple

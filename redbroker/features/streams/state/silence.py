@@ -12,8 +12,6 @@ in. With a wait of 10 s:
 So a loader is awaited for as long as none of its pauses takes a whole wait, and so is a producer that is behind.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict, deque
 from collections.abc import Iterable, Mapping

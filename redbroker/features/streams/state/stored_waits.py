@@ -3,8 +3,6 @@
 Version 0.10 and earlier ones leave these fields alone. After their commits, the time of the whole task is used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from redbroker.features.streams.state.silence import Partition, Reading

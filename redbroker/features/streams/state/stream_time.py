@@ -15,8 +15,6 @@ Whether a record is late depends on the records before it in its partition, and 
 drops no record that was in time in the live run.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The times that an application finds in values: `app.stream("orders", timestamp=lambda order: order["ms"])`."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any
@@ -17,7 +15,7 @@ def convert_to_epoch_ms(times: Sequence[Any]) -> list[int]:
     """
     try:
         return list(map(int, times))
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         return list(map(_convert_one_to_epoch_ms, times))
 
 
@@ -35,7 +33,7 @@ def _convert_one_to_epoch_ms(time: Any) -> int:
         return (time - EPOCH) // MS
     try:
         return int(time)
-    except (TypeError, ValueError, OverflowError):
+    except TypeError, ValueError, OverflowError:
         raise TypeError(
             f"timestamp=… returned {time!r}. Fix: return ms since 1970, or a datetime with a time zone"
         ) from None

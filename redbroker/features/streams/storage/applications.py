@@ -5,8 +5,6 @@ description = await applications.read("fraud")         # None if it never ran
 await applications.change("fraud", lambda before: ...)
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
 

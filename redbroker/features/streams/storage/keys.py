@@ -45,8 +45,6 @@ Task of a stream application: rb:{s:APPLICATION:SUBTOPOLOGY:PARTITION}:…
     references:<NAME>:<foreign key>  zset  partition (4 bytes) and key of each row that refers to it, scored by a hash
 """
 
-from __future__ import annotations
-
 
 class _StoreNames:
     """Declares the attribute `_stored_name_of` for `TaskKeys`.

@@ -1,7 +1,5 @@
 """The size of the state of stream tasks in Redis, and its deletion."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Collection, Sequence

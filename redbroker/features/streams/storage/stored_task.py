@@ -7,8 +7,6 @@ changes.add("HSET", keys.store("spend"), [b"u42", b"17"])
 await stored.commit(changes)                           # all of them, or nothing
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What `redbroker doctor` finds about tiered topics: their bucket, and topics and workers that do not use it well."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Restore a lost Redis from the bucket, and decide which cluster owns a bucket."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator
 from dataclasses import asdict

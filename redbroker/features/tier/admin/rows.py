@@ -1,7 +1,5 @@
 """What tiered topics have in Redis and in the bucket, as rows for people and scripts."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, TypedDict

@@ -1,7 +1,5 @@
 """The moves that `redbroker doctor` prints even out the memory of real masters."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

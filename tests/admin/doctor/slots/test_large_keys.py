@@ -1,7 +1,5 @@
 """`redbroker doctor` names what is too large to move key by key, and its ways out work. Here the limit is 1 MB."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

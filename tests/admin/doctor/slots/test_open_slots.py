@@ -1,7 +1,5 @@
 """The commands that `redbroker doctor` prints end a move that has stopped, and lose nothing."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """A plan makes no master worse off than the one that it relieves, and following plans comes to an end."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Crashes and crash loops, each beside what looks the same and is harmless."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sys

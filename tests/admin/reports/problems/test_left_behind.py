@@ -1,7 +1,5 @@
 """Work that a group has passed stays on the list after its process has ended, until it is repaired or accepted."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """An open slot is critical if its move has stopped, and RedBroker uses it."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """What stops writes or loses data is critical, and a reader learns only what it may."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.admin.reports import ReportRequest

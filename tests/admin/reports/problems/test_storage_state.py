@@ -1,7 +1,5 @@
 """The list says that writes have stopped exactly if they fail, and keeps a loss after its witness has ended."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """What a process knows about work that fails, stands still or is dropped is on the list, until it ends."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

@@ -1,7 +1,5 @@
 """Records that retention has deleted unread, or soon will, are problems until a remedy is followed."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """What needs a person: each incident has one headline, which the overview and `redbroker doctor` share."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """The bare script of the benchmarks does what today's append script does."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

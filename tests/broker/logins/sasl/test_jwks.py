@@ -1,7 +1,5 @@
 """The keys of the token issuer: where they come from, when they are loaded again, and what limits this."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import ssl

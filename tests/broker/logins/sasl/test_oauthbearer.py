@@ -1,7 +1,5 @@
 """OAUTHBEARER accepts the tokens of its issuer, and nothing else."""
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

@@ -1,7 +1,5 @@
 """PLAIN remembers passwords that were right, as long as they are."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 from unittest.mock import patch

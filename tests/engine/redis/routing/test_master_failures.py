@@ -1,7 +1,5 @@
 """Which changes of the masters only a move of slots explains. `tests/system/test_slot_moves.py` has real ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.engine.redis.routing.master_failures import NEVER_PROMOTED, MasterRun, may_have_failed

@@ -1,7 +1,5 @@
 """A process follows a single server that becomes a cluster, and believes that only of its own master."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

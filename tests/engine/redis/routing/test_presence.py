@@ -1,7 +1,5 @@
 """What the checks of members on Redis cost, and what they still find. Each engine stands for a process."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

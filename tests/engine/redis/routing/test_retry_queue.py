@@ -1,7 +1,5 @@
 """On a real cluster, writes stay in order while slots and masters change under load."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from typing import Any

@@ -1,7 +1,5 @@
 """Errors of a proxy or an open slot: what is sent again, on which connection, and what the caller learns."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

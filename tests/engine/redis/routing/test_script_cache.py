@@ -1,7 +1,5 @@
 """The encoded beginning of a script call stays for as long as the call is repeated."""
 
-from __future__ import annotations
-
 from redbroker.engine.redis.resp import ScriptPrefix
 from redbroker.engine.redis.routing.script_cache import ScriptCache
 from redbroker.engine.scripts import script

@@ -1,7 +1,5 @@
 """acks=all in a Redis Cluster waits for a replica that has stopped, but not for one that has moved or is forgotten."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 

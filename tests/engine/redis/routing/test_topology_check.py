@@ -1,7 +1,5 @@
 """A poll of the topology opens no connection while nothing happens, and still finds each change."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

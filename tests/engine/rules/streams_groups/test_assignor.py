@@ -1,7 +1,5 @@
 """The sticky assignor of streams groups."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Mapping

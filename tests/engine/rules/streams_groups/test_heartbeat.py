@@ -3,8 +3,6 @@
 `tests/kafka_clients/streams_groups` compares the responses to single requests with those of Apache Kafka.
 """
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from dataclasses import dataclass

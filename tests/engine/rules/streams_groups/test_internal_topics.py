@@ -1,7 +1,5 @@
 """The partitions of internal topics, and the numbers of tasks."""
 
-from __future__ import annotations
-
 import time
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Topologies: equality, storage, and which ones are valid."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Random topologies of the kind that Kafka Streams sends."""
 
-from __future__ import annotations
-
 from hypothesis import strategies as st
 
 from redbroker.engine.rules.streams_groups.topology import Copartition, InternalTopic, Subtopology, Topology

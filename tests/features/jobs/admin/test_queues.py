@@ -1,7 +1,5 @@
 """Each command for queues has the same effect, refusal and audit line over Redis and for a team at the Kafka port."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Jobs that wait for their next attempt are tried now. The referee is the list of the function's calls."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """What the command and the console show of job sets, and how they cancel one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

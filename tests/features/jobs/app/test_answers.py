@@ -1,7 +1,5 @@
 """Requests and their answers in `app.test()`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from dataclasses import dataclass

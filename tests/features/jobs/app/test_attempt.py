@@ -3,8 +3,6 @@
 Drawn programs copy records, stall and kill processes, and cancel the job. A small model says what its status must be.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from typing import Any

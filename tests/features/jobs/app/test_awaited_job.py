@@ -1,7 +1,5 @@
 """Who waits for the result of a job learns soon that it can no longer come, and why."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -1,7 +1,5 @@
 """Queues in code without async."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.app.app import RedBroker

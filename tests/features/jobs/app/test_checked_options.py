@@ -1,7 +1,5 @@
 """Odd options of jobs and schedules have the same outcome with `redis://`, through a worker, and in the outbox."""
 
-from __future__ import annotations
-
 import contextlib
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Dead letters for jobs whose process has died."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

@@ -1,7 +1,5 @@
 """A job does not start against its stored end or its expiry, if a process was interrupted between two requests."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

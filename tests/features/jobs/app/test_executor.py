@@ -1,7 +1,5 @@
 """Failures around a running job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """`on_failure` is called for each job that has failed for good, and for no other one, whatever it does itself."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

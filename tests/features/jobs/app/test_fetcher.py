@@ -1,7 +1,5 @@
 """A job whose read has lost its reply runs soon, once, and in its first attempt. Jobs that run stay locked."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Queues with many functions."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

@@ -1,7 +1,5 @@
 """What a function gets to know about its job."""
 
-from __future__ import annotations
-
 from redbroker import Job, RedBroker
 
 

@@ -1,7 +1,5 @@
 """The times and counts of `Job` and `JobStatus`, expiry and `on_failure` agree with a model of the manual."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """A result that a worker drops is not lost in silence."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """Acknowledgements whose replies or locks are lost."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

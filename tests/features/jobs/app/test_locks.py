@@ -1,7 +1,5 @@
 """A process keeps the locks of its jobs, and runs only those jobs that are still its own."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncIterator

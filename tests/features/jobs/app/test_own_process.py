@@ -1,7 +1,5 @@
 """Functions with `own_process=True`, on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

@@ -1,7 +1,5 @@
 """Jobs keep to their rate and their order, whatever delays them between the permit and the function."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import time

@@ -1,7 +1,5 @@
 """Queues in an app without a server."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import logging

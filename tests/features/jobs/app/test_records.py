@@ -1,7 +1,5 @@
 """Which records of stored batches a member has locked."""
 
-from __future__ import annotations
-
 from redbroker.client.errors import BrokenBatchError
 from redbroker.engine.log.log import StoredBatch
 from redbroker.engine.shares.reader import Delivery

@@ -1,7 +1,5 @@
 """Workers on a real server, also in processes that are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -1,7 +1,5 @@
 """Jobs of schedules whose stored times are wrong."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

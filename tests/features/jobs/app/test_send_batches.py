@@ -1,7 +1,5 @@
 """Jobs that are sent at the same time share calls, but each has the outcome that it would have alone."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Any process finds a job by its id: its state, progress and result. It can also cancel it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import re

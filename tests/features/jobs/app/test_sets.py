@@ -1,7 +1,5 @@
 """Job sets together with lent slots, limits, `on_failure`, batch handlers and a Redis in trouble."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A worker calls a job function with arguments that are equal to those of its sender."""
 
-from __future__ import annotations
-
 import enum
 import functools
 import threading

@@ -1,7 +1,5 @@
 """If a decorator supplies an argument, a job still does what a direct call does."""
 
-from __future__ import annotations
-
 import functools
 import itertools
 from collections.abc import Callable

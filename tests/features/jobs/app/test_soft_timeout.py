@@ -1,7 +1,5 @@
 """`soft_timeout_s`, in real child processes and in `app.test()`."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import multiprocessing

@@ -1,7 +1,5 @@
 """Calls to a worker that does not know all of their arguments."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from typing import Any
 

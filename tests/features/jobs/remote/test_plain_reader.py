@@ -1,7 +1,5 @@
 """Queues with only share groups: on Apache Kafka, and on a worker whose APIs for queues the app does not see."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Iterator

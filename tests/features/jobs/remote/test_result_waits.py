@@ -1,7 +1,5 @@
 """A sender with `kafka://` waits for results."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Queues through real workers. `pytest --through worker tests/features/jobs/app` tests their details."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from pathlib import Path

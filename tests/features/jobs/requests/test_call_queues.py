@@ -1,7 +1,5 @@
 """The permissions, limits and quotas of CallQueues."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from typing import Any

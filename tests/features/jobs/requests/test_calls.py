@@ -1,7 +1,5 @@
 """For how long a client can let a worker keep the result of a job."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.base.durations import JOB_WAIT_MS_MAX

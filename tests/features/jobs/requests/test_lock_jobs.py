@@ -1,7 +1,5 @@
 """The permissions, limits and quota of LockJobs."""
 
-from __future__ import annotations
-
 import asyncio
 from types import SimpleNamespace
 

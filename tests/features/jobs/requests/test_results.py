@@ -1,7 +1,5 @@
 """A worker checks the delivery that a call names, and treats the states of many jobs as it treats that of one."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What a worker checks of job sets, and what services do if it refuses their calls."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The results, permissions, limits and quota of WaitForResult."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A job that has not started by its `expires` is dropped and counted. Any other one runs as without the option."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from datetime import UTC, date, datetime

@@ -1,7 +1,5 @@
 """How often each priority comes first."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from redbroker.features.jobs.rules.levels import PriorityOrder

@@ -1,7 +1,5 @@
 """Times of cron lines when clocks are changed. The expected ones come from looking at the clock each minute."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo, available_timezones
 

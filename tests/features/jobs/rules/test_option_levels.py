@@ -1,7 +1,5 @@
 """Options on a queue, on a function and for one send: which one applies, and on which paths it arrives."""
 
-from __future__ import annotations
-
 import asyncio
 import functools
 import itertools

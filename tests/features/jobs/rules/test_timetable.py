@@ -1,7 +1,5 @@
 """When schedules are due."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

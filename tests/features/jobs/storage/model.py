@@ -8,8 +8,6 @@ It imports no RedBroker.
 The manual promises no order. So the product chooses which job begins, and the model says whether it may.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 

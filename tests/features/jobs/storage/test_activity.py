@@ -1,7 +1,5 @@
 """What processes report to operators, compared with what their functions have done."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

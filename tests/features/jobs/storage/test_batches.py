@@ -1,7 +1,5 @@
 """The beginning of a job's batch gives the same key and value as the whole batch, or nothing."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.features.jobs.storage.batches import parse_job_start

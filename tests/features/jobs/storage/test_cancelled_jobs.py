@@ -1,7 +1,5 @@
 """Cancelled jobs get no dead letter from a worker."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from redbroker.base.errors import ErrorCode

@@ -1,7 +1,5 @@
 """Changes of jobs: what the model has found, and what happens between two calls to Redis, which it cannot see."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

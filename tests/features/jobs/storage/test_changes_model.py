@@ -7,8 +7,6 @@ A step takes one virtual second, so nothing is due while the test acts or looks:
 For many more cases: pytest --hypothesis-profile=long -m long tests/features/jobs/storage/test_changes_model.py
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """A lone job with `result=` takes one round trip, and whatever happens, its state names its record in the log."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import logging

@@ -1,7 +1,5 @@
 """Permits for rates and for running jobs, in Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Sequence

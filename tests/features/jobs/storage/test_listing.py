@@ -1,7 +1,5 @@
 """The pages of a queue's jobs, compared with what was sent."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 from datetime import UTC, datetime

@@ -1,7 +1,5 @@
 """Jobs that wait in Redis for the limit of their function."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

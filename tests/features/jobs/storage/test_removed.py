@@ -1,7 +1,5 @@
 """The results of jobs that an operator removes."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import JobError, RedBroker

@@ -1,7 +1,5 @@
 """Calls to Redis are repeated for a limited time."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

@@ -1,7 +1,5 @@
 """The channel for the replies to one process, on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Results of jobs, in Redis and in memory."""
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

@@ -1,7 +1,5 @@
 """Records that are appended again and again, in Redis and in memory."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from unittest import mock

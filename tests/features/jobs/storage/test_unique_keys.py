@@ -1,7 +1,5 @@
 """The unique keys and ids of finished jobs leave Redis without a further send."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.engine import Engine

@@ -1,7 +1,5 @@
 """Rules about voters and about the servers whose masters they select."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 

@@ -3,8 +3,6 @@
 The voter here has no keeper, so each test writes the copy list itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

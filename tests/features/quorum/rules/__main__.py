@@ -4,8 +4,6 @@
 seed. QUORUM_SCHEDULES sets how many the tests run.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -14,8 +14,6 @@ What is modelled, as Redis does it:
 - A server that restarts has a new run id, and can lack the end of its file.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, field
 from typing import NamedTuple

@@ -6,8 +6,6 @@ servers, and take running servers for dead ones. Their orders are late, arrive t
     write ─► every copy in the copy list has it: acknowledged ─► every copy that may become the master has it, always
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace

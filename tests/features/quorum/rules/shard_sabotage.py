@@ -1,7 +1,5 @@
 """The rules of a shard, each broken once. A random schedule must notice each of them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """No state that a majority of the voters has stored is ever lost: random schedules, and histories that are rare."""
 
-from __future__ import annotations
-
 import os
 from dataclasses import replace
 

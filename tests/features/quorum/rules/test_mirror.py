@@ -1,7 +1,5 @@
 """While Redis selects masters, the voters note them, and the copy list names all copies."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

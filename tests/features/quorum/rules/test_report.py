@@ -1,7 +1,5 @@
 """Who leads, by what the voters report."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """Every copy that may become the master has every acknowledged write."""
 
-from __future__ import annotations
-
 import os
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """A voter promises one term to one candidate, and keeps the newest entry."""
 
-from __future__ import annotations
-
 from redbroker.features.quorum.rules.voter import Entry, Rejected, Voter
 
 QUIET_MS = 1_000

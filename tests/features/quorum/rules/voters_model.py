@@ -6,8 +6,6 @@ two states contradict each other if neither list begins with the other.
     change ─► store ─► a majority has it: `stored` ─► no later state may lack it
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace

@@ -1,7 +1,5 @@
 """The rules of the voters, each broken once. A test must notice each of them."""
 
-from __future__ import annotations
-
 from redbroker.features.quorum.rules.leader import Leadership
 from redbroker.features.quorum.rules.state import QuorumState
 from redbroker.features.quorum.rules.voter import Entry, Rejected, Voter

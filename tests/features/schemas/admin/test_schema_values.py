@@ -1,7 +1,5 @@
 """Commands and the console show records with a schema as JSON, and as bytes if the registry fails."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -1,7 +1,5 @@
 """Topics with schemas: in handlers and streams, with old and new versions, and while the registry fails."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import subprocess

@@ -1,7 +1,5 @@
 """A stream application is done with a record only if none of its results can wait in an internal topic."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Records that fail keep `idle=` from closing windows, and the log says so."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import RedBroker, tumbling

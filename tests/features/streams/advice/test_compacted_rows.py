@@ -1,7 +1,5 @@
 """A stream that misses rows because compaction has deleted them gets a warning, and other streams get none."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import RedBroker

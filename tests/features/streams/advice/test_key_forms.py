@@ -1,7 +1,5 @@
 """A warning says if `on=` returns keys that cannot equal those of the other table."""
 
-from __future__ import annotations
-
 import uuid
 from collections.abc import Callable
 from datetime import UTC, datetime, timedelta, timezone

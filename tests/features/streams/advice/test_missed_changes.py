@@ -1,7 +1,5 @@
 """A record that does not get the row of its time causes a warning, also where no store shows that."""
 
-from __future__ import annotations
-
 import json
 import uuid
 from collections.abc import Callable, Sequence

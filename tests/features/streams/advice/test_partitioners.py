@@ -1,7 +1,5 @@
 """A warning names keys that are in other partitions than joins and stores expect, and only those."""
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The count of records without a row, and the warning if nearly none finds one. Each fix is followed."""
 
-from __future__ import annotations
-
 import logging
 from collections.abc import Callable
 from datetime import UTC, datetime

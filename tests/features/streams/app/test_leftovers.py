@@ -1,7 +1,5 @@
 """Another version starts on what the one before has left in Redis."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import make_dataclass
 from typing import Any

@@ -1,7 +1,5 @@
 """What stops the streams of an app."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from typing import Any

@@ -1,7 +1,5 @@
 """Traces continue through streams."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The topics that the streams of an app create, and which starts count as a deployment."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import Admin, KafkaError, RedBroker, tumbling

@@ -1,7 +1,5 @@
 """Global tables on a real server: a join finds each row that was stored before its record."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 

@@ -1,7 +1,5 @@
 """Operations without state, in `app.test()`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

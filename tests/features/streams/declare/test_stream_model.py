@@ -3,8 +3,6 @@
 tests/features/streams/kafka/ contains what Kafka Streams puts out, and the topologies that run here.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

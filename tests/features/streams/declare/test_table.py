@@ -1,7 +1,5 @@
 """Tables whose rows are in other partitions than those that they belong to, on a real server with restarts."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """The graph of operations."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

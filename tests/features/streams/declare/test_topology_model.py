@@ -6,8 +6,6 @@ harmless change is never refused. The model is in `results/`, and the rest in `m
     cases.py draws a case of parts.py ─► world.py runs it ─► judge.py compares
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

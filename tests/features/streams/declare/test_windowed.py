@@ -1,7 +1,5 @@
 """Windows: late records, results after a take-over, and large windows. test_stream_model.py has the semantics."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

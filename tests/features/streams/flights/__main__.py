@@ -6,8 +6,6 @@
 A feed is chosen if it has all words of one item of `--feeds`. It exits with 1 if a run has a fault.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import sys

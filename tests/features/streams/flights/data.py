@@ -4,8 +4,6 @@ They are from 7 February 2013 to noon of 9 February, when a blizzard came. So ma
 delay and no landing, and some have no aircraft. Some aircraft and destinations are missing from the reference data.
 """
 
-from __future__ import annotations
-
 import csv
 import importlib.util
 import io

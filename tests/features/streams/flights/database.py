@@ -7,8 +7,6 @@ Each topic is a table with the fields of its values, and these columns:
     part      the partition of the key
 """
 
-from __future__ import annotations
-
 import sqlite3
 from datetime import datetime, timedelta
 from zoneinfo import ZoneInfo

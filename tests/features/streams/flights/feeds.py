@@ -1,7 +1,5 @@
 """The ways in which the same records reach an app: when they are written, and where their times are."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection
 from itertools import product

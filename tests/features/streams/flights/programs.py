@@ -4,8 +4,6 @@ A row of a query is the key of a result, the start and end of its window if it h
 No program has `idle`, so a final result is due only if the last event has closed its window.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Runs a program with a feed: in `app.test()` on virtual time, or on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

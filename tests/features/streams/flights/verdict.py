@@ -1,7 +1,5 @@
 """Compares what an app shows with the queries of its program."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import re

@@ -1,7 +1,5 @@
 """Programs that get advice about their functions, keys and times while they run."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterator
 from dataclasses import dataclass

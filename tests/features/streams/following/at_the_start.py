@@ -1,7 +1,5 @@
 """Programs that get advice at their start: about their shape, their topics, or a change since the last version."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

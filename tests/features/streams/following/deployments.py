@@ -1,7 +1,5 @@
 """Deploys one version of an app after the other on the same storage in memory, and describes the cases that do so."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field

@@ -1,7 +1,5 @@
 """Changed programs whose start is refused, and the fix that each refusal names before a reset."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from typing import Any, NamedTuple

@@ -11,8 +11,6 @@ It writes one file for each family of topologies, such as windows.json:
 A key of a window is [key, start, end]. `null` is a tombstone.
 """
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 An entry gets the app and the arguments in the name of the topology. It returns the stream or table whose records count.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 from typing import Any

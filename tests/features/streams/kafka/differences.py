@@ -1,7 +1,5 @@
 """Where our answers differ from Kafka's on purpose."""
 
-from __future__ import annotations
-
 import re
 from itertools import accumulate, compress, groupby
 from typing import Any

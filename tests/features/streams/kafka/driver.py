@@ -7,8 +7,6 @@
 The tasks are real. Only the runner is missing: so records arrive in the order of the calls, whatever their timestamps.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Iterable, Sequence

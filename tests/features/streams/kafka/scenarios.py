@@ -4,8 +4,6 @@ A topology is a kind and its arguments. Recorder.java builds it. A record is (to
 The first character of a value is its group, and the key that it refers to. "-" means none.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import product
 

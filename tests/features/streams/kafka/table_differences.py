@@ -1,7 +1,5 @@
 """Where our joins of tables differ from Kafka's on purpose."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.features.streams.kafka.catalogue import group

@@ -8,8 +8,6 @@ A record can have a flaw:
     deleted     it deletes its row, which is no flaw       and those of `AHEAD_MS`: its time is wrong
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any, NamedTuple

@@ -8,8 +8,6 @@ that none has:
     a record is late for some windows  the others may have it
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence

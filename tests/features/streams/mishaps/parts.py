@@ -6,8 +6,6 @@ k1@2000/3000" or "7 has the partner 9". So a wrong result names a record.
     a, b   streams        t, u   tables        g   a global table, whose rows never change
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Runs a case: real apps and a real producer, on the virtual time and the network of the simulation."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import itertools

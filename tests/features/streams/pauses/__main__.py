@@ -13,8 +13,6 @@ A program is chosen if its name has all words of one item. It exits with 1 if a 
     warning        a needless warning, or none about late records
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

@@ -3,8 +3,6 @@
 Each partition has a busy store, and a rare one that closes for a long time. A region has stores of all partitions.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from itertools import count, product
 from random import Random

@@ -6,8 +6,6 @@ key, the start and end of the window if there is one, and these ids. The id of a
 Durations are in *units*: hours for old events, and seconds for live ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from functools import partial
 from itertools import product

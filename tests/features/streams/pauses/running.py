@@ -3,8 +3,6 @@
 It does not use `app.test()`, which waits for no partition. Each "process" is an app with its own connections.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

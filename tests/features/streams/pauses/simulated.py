@@ -1,7 +1,5 @@
 """Runs a trial on the network and the virtual time of `tests/simulation`. There, an app catches up in each pause."""
 
-from __future__ import annotations
-
 import importlib
 import multiprocessing
 import traceback

@@ -1,7 +1,5 @@
 """Compares what an app shows with the query of its program, which SQLite runs."""
 
-from __future__ import annotations
-
 import contextlib
 import sqlite3
 from collections import Counter

@@ -1,7 +1,5 @@
 """Each change of a topology is decided: by its arguments, and by what is found again under which name."""
 
-from __future__ import annotations
-
 import inspect
 from collections import namedtuple
 from collections.abc import Callable

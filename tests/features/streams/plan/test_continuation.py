@@ -1,7 +1,5 @@
 """Changes of a topology: state is found again, or the app refuses to start and changes nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import Callable

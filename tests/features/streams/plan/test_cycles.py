@@ -1,7 +1,5 @@
 """Topologies whose tasks would send to themselves: a stream sees each table as of its time, from a backlog too."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

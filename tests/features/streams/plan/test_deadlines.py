@@ -1,7 +1,5 @@
 """A quiet partition follows the others only if its results would be lost otherwise. Its producer may just be behind."""
 
-from __future__ import annotations
-
 from random import Random
 from typing import Any
 

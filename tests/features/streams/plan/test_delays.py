@@ -3,8 +3,6 @@
 The model has no tasks and no stream time: a stream is a list of rows, and each operation a query over all of them.
 """
 
-from __future__ import annotations
-
 import json
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """What follows a store with `ttl` sees each row end at the time of its expiry, however the records are batched."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Iterator
 from random import Random

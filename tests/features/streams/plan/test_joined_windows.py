@@ -1,7 +1,5 @@
 """A join finds a window for as long as its partner can change, or the topology has a warning."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A stream sees a table as of the time of its record, as in the as-of join of SQL."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import random

@@ -1,7 +1,5 @@
 """Planning changes nothing that it is given, and the same declaration always has the same plan."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from dataclasses import FrozenInstanceError, fields, replace

@@ -1,7 +1,5 @@
 """An app with copies is changed at random. It continues with the results of the query, or is refused with a fix."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Time advances only past work that is done: in other topics and partitions, and before an internal topic."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import time

@@ -1,7 +1,5 @@
 """Each shape of a program gets the wait that the guide names."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

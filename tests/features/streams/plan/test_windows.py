@@ -1,7 +1,5 @@
 """Windows that follow the calendar of a time zone. test_stream_model.py has those of one size."""
 
-from __future__ import annotations
-
 from datetime import datetime, timedelta
 from itertools import pairwise
 from typing import Any

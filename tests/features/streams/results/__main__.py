@@ -11,8 +11,6 @@ A program for which `strict_order` matters runs with it. In `app.test()` it also
 right, or the app has warned that its records were out of order.
 """
 
-from __future__ import annotations
-
 import argparse
 import logging
 import os

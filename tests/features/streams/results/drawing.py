@@ -1,7 +1,5 @@
 """Draws a program from a seed: first its records, then one step after another."""
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence

@@ -3,8 +3,6 @@
 The processes are real (`real_processes.py`), or simulated on virtual time (`simulated_processes.py`).
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

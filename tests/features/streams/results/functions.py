@@ -3,8 +3,6 @@
 Values are small numbers. Each function mixes its arguments, so that a wrong one changes the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any

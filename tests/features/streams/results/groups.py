@@ -1,7 +1,5 @@
 """What all aggregations of a stream share: how its rows are grouped, and how the values of a group become one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

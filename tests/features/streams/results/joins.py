@@ -1,7 +1,5 @@
 """The rules for joins: of two streams, of a stream and a table, and of two tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Runs a program in `app.test()`."""
 
-from __future__ import annotations
-
 import random
 import re
 

@@ -3,8 +3,6 @@
 The rule of each step says when its result is promised, and computes it with `operations.py`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """The ways in which a program is run. Each must give the same results."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

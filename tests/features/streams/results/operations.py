@@ -6,8 +6,6 @@ functions of its own app to them.
 This imports nothing of RedBroker, because the clients of a rolling update load it with an earlier release.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """A stream application and its input, as data. So it can be drawn, evaluated by the model, run, and made smaller."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, replace
 from itertools import count

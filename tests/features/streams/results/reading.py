@@ -1,7 +1,5 @@
 """Reads the results of an app, in memory or on a server, in the form in which the model has them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -3,8 +3,6 @@
 `python -m tests.features.streams.results.real_processes URL FILE` is one such process. FILE has the pickled programs.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import pickle

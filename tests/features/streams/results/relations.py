@@ -3,8 +3,6 @@
 Neither has partitions, tasks, fetches or a stream time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any

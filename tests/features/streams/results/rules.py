@@ -1,7 +1,5 @@
 """The list of all kinds of steps. `streams.py`, `tables.py`, `windows.py` and `joins.py` add their rules to it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Writes a program as Python code. The runs execute this very code, so a printed program is the one that has failed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Makes a program that fails smaller, as long as it still fails."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 

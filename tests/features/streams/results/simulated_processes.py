@@ -3,8 +3,6 @@
 A fault can come at any `await`, and a seed always gives the same run.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import multiprocessing

@@ -1,7 +1,5 @@
 """The rules for the stream of a topic, for operations on single records, and for timers."""
 
-from __future__ import annotations
-
 from tests.features.streams.results.functions import accept_most, choose_key, multiply, scramble
 from tests.features.streams.results.operations import Row, collect_until_quiet, map_values
 from tests.features.streams.results.program import STREAM_TOPICS

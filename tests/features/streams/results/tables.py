@@ -1,7 +1,5 @@
 """The rules for tables: those of topics, streams and aggregations, and operations on one table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compares what an app shows with the model, and finds the results that a warning at its start excuses."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 import re

@@ -1,7 +1,5 @@
 """The rules for windows."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker import WindowedKey

@@ -1,7 +1,5 @@
 """Records with very many results are processed in small parts, with the same results."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import defaultdict

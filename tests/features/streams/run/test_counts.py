@@ -1,7 +1,5 @@
 """What operations count, as metrics and `app.health()` show it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Records that cannot be processed are skipped, become dead letters, or stop the app. They leave no state or output."""
 
-from __future__ import annotations
-
 import operator
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Functions of an application that do what no function should do. One record fails, and the others are processed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator

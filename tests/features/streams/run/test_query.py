@@ -1,7 +1,5 @@
 """Queries of stores: from the app, from another process without a topology, and without a server."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import dataclass
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Events and tables on two clocks, and on one. The expected results are those of SQL, or of a join as of each time."""
 
-from __future__ import annotations
-
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterator

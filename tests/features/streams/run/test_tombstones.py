@@ -1,7 +1,5 @@
 """Records without a value delete keys in tables, are skipped by aggregations, and fail no function that has a type."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The graph of a topology as text and for Mermaid, before the app runs."""
 
-from __future__ import annotations
-
 from redbroker import RedBroker
 
 

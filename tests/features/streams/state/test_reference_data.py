@@ -1,7 +1,5 @@
 """The role of a table, against drawn stories in which it is known whether rows and events share a clock."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """No record is behind the overdue time while pauses are below the wait, and after a whole wait all is overdue."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """The stream time never passes a task upstream that has more to process."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable

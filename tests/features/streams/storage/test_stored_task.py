@@ -1,7 +1,5 @@
 """How a task reads its state."""
 
-from __future__ import annotations
-
 from unittest import mock
 
 import pytest

@@ -1,7 +1,5 @@
 """`redbroker doctor` finds what is wrong with the bucket of tiered topics."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncIterator
 from functools import partial

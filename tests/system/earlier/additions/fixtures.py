@@ -1,7 +1,5 @@
 """Replaces the files `conftest.py` of a release, which use many inner names. `tests` is the folder of that release."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 from types import SimpleNamespace

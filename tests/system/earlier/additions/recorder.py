@@ -3,8 +3,6 @@
 This folder is copied into the files of a release, and each Python process of the run imports this module at its start.
 """
 
-from __future__ import annotations
-
 import functools
 import json
 import os

@@ -3,8 +3,6 @@
 This file is copied into the files of a release, so `tests`, `examples` and the manual are those of that release.
 """
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import os

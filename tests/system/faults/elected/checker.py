@@ -19,8 +19,6 @@ The lines of the history are:
     {"f": "fault",  "type": "invoke" | "ok", "name": …, "duties": ["retention", …]}
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The processes that can be elected: senders, and services that run jobs."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -3,8 +3,6 @@
 The run itself opens no engine, because that could be elected, too.
 """
 
-from __future__ import annotations
-
 import logging
 import random
 import signal

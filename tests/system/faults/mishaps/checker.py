@@ -15,8 +15,6 @@ needs-person                     no process ends by itself, fails to get ready o
 unlisted, false-warning          the list of problems keeps the rules of `list_checker.py`
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The mishaps. Each function causes one, and returns when it is over. `dice` draws its target and its length."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Writes to the history what an operator keeps seeing: the list of problems, and the effects in the databases."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections import defaultdict

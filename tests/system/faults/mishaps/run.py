@@ -1,7 +1,5 @@
 """One run: the shop works, mishaps follow each other in a drawn order, and then the shop works off what is left."""
 
-from __future__ import annotations
-
 import logging
 import random
 import shutil

@@ -4,8 +4,6 @@ services ─► proxy ─► Redis          each service has its own PostgreSQL
          └► proxy ─► worker ─┘
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 import json

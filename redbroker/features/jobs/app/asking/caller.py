@@ -6,8 +6,6 @@
 Unlike `send`, it stores no first state: no other process knows the id, and the state would outlast the request.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
@@ -126,7 +124,7 @@ class Caller:
                         if stored := await self._wait(request, wait_for_reply):
                             return stored
             return await self._read_late_reply(request)
-        except (RequestTimeout, asyncio.CancelledError):
+        except RequestTimeout, asyncio.CancelledError:
             if request.without_reply != NOT_SENT:
                 # It must not belong to the caller's handler, whose calls have no time limit.
                 contextvars.Context().run(self._withdrawals.start, self._withdraw(request))
@@ -166,7 +164,7 @@ class Caller:
         try:
             async with timeout(LAST_READ_S):
                 state = await get_queue_store(self._sender, self._queue).read(request.id)
-        except (KafkaError, TimeoutError):
+        except KafkaError, TimeoutError:
             raise self._build_timeout(request, UNREACHABLE) from None
         if state is None or state.value == EXPIRED_RESULT:
             raise self._build_timeout(request, NOT_BEGUN)

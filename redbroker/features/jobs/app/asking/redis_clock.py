@@ -1,7 +1,5 @@
 """The time of Redis, as this process knows it. Callers and workers use it, so their own clocks need not agree."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

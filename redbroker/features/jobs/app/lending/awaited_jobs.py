@@ -1,7 +1,5 @@
 """Looks up the jobs for which running jobs wait: a wait knows only the id of a job or a set."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable

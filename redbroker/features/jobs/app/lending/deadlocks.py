@@ -4,8 +4,6 @@ A job waits with `result()`, or by polling. The status of the awaited jobs decid
 is delayed, runs in another process, or belongs to another queue. This only reads, so a wrong guess changes no result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections.abc import Callable, Collection

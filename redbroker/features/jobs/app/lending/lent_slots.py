@@ -14,8 +14,6 @@ A lender continues as soon as its wait ends, because the job in its slot may nee
 It keeps its permit, because `max_running` may protect what it has begun.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -3,8 +3,6 @@
 That is a guess: the job may work between two reads. So it lends no slot, and only counts for `deadlocks.py`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 READS_MIN = 5

@@ -4,8 +4,6 @@ It hurries past jobs that it has not seen. The awaited job can also be among the
 so these are read again and again. That slows down while it finds nothing: the job may run in another process.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.client.clock import Clock, ManualClock

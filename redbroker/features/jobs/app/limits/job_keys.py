@@ -1,7 +1,5 @@
 """Finds the key of a job for `max_running_per_key`: the one that its sender gives, or that its function declares."""
 
-from __future__ import annotations
-
 import re
 from inspect import Parameter
 from string import Formatter

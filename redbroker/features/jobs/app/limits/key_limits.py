@@ -8,8 +8,6 @@ its room, and so many jobs in the front of its line are woken (`key_lines.py`). 
 - in a regular sweep over the parked keys, because a process may have died, or a woken job may have been cancelled.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence

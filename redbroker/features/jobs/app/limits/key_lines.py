@@ -6,8 +6,6 @@
 Workers of 0.10.0 lack these calls. Through them, a job only stays behind the parked jobs of its key.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence

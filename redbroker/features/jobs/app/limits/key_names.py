@@ -9,8 +9,6 @@ For the same reason, a job that waits because of `outage_on` moves from the shar
 function. The later jobs of that function need their turn in both.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A process cannot report its own end. So the permits get a short lease, which a t
 process, like those of the jobs. It has its own connection, because the app closes its one.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -11,8 +11,6 @@ start, and returns how much room is left. A process that sees room wakes parked 
 With `max_running_per_key`, the same calls also ask for the keys of the jobs: see `key_limits.py`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

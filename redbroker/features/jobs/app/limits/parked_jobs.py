@@ -3,8 +3,6 @@
 A parked job is in Redis, and no process has locked it: see `lua/parked_jobs.lua`.
 """
 
-from __future__ import annotations
-
 import logging
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence

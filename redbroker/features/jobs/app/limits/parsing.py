@@ -1,7 +1,5 @@
 """The arguments `rate`, `max_running` and `max_running_per_key` of a queue or a function."""
 
-from __future__ import annotations
-
 import re
 from fractions import Fraction
 

@@ -6,8 +6,6 @@
 `OutageWatch` decides which failures use an attempt, and `OutagePace` which jobs start meanwhile.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection, Hashable

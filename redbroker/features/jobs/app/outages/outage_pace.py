@@ -12,8 +12,6 @@ that is drawn. So it finds good jobs behind very many bad ones, and between them
 A failed job that stops coming back is *absent*. Another process may have it, or this one is too slow to take it.
 """
 
-from __future__ import annotations
-
 import bisect
 import math
 from collections import Counter, OrderedDict

@@ -1,7 +1,5 @@
 """Counts the jobs that this process has put back for an outage. They are still part of the queue's lag."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Collection

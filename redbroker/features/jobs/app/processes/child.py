@@ -1,7 +1,5 @@
 """A child as the app sees it: it runs one call at a time, and a cancellation kills it."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import contextvars
@@ -301,5 +299,5 @@ async def _read_status_number(status: asyncio.StreamReader) -> int:
     """
     try:
         return int(await status.readline())
-    except (ValueError, OSError):
+    except ValueError, OSError:
         raise TemplateError from None

@@ -1,7 +1,5 @@
 """What a child does: it runs one call after the other in its main thread, until the app ends it."""
 
-from __future__ import annotations
-
 import contextlib
 import contextvars
 import functools

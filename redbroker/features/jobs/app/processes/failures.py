@@ -4,8 +4,6 @@ Many exceptions cannot be pickled, or come back with another message. For those,
 same name and message, so that `isinstance` still works. It imports nothing: that would block its event loop.
 """
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import io

@@ -4,8 +4,6 @@ Ctrl-C and signals to the app's process group do not reach another session. syst
 service, so the new process also ignores the signals that stop an app. The app ends it when its jobs are finished.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import traceback

@@ -3,8 +3,6 @@
 Nothing is closed in the usual way. That would send a last message through a connection which the app still uses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """Passes the log records of a child to handlers in the app. Their threads, sockets and buffers exist only there."""
 
-from __future__ import annotations
-
 import contextlib
 import functools
 import logging

@@ -11,8 +11,6 @@ A child first reports its start, as if a call had returned or raised. `is_last`:
 processes of one app exchange these messages. They are never stored.
 """
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 import socket
@@ -51,7 +49,7 @@ async def receive(stream: asyncio.StreamReader) -> Message | None:
     try:
         length = int.from_bytes(await stream.readexactly(LENGTH_BYTES))
         pickled = await stream.readexactly(length)
-    except (asyncio.IncompleteReadError, OSError):
+    except asyncio.IncompleteReadError, OSError:
         return None
     message: Message = pickle.loads(pickled)
     return message

@@ -1,7 +1,5 @@
 """The children of one queue. They start when all others are busy, and stay for the next calls."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator

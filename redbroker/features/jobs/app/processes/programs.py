@@ -4,8 +4,6 @@ Each child leads a session and a process group. Some programs leave the group, f
 On Linux, /proc shows them. Only a daemon is not found: it has left the session, and its parent has ended.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Sends the progress of a call from a child to the app. If values follow each other quickly, it skips some."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import select

@@ -4,8 +4,6 @@ An exception in the middle of a query would leave it running, and its connection
 ordinary error, after which the driver, Django and SQLAlchemy are in order. `SoftLimit` then replaces that error.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging

@@ -3,8 +3,6 @@
 The app does not run in a child. The first send starts it in a thread, as `.blocking.send` does in a script.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Iterator

@@ -4,8 +4,6 @@ The app keeps the time, and sends a signal. A timer thread in the child could no
 as a regular expression does, and the function may use `signal.alarm` itself.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dis

@@ -1,7 +1,5 @@
 """The template as the app sees it: a copy of the app from before its start, which forks the children."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import functools

@@ -9,8 +9,6 @@ For each child, the app sends two sockets through `control`. The child gets the 
 If the app ends or dies, the template kills all children. If the template dies, Linux kills them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import selectors

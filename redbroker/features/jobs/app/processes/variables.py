@@ -3,8 +3,6 @@
 If the call fails, the app gets those that were set in the child, to log the error with them.
 """
 
-from __future__ import annotations
-
 import contextlib
 import gc
 import logging

@@ -1,7 +1,5 @@
 """Collects the jobs that a creator or a member adds to a set, and stores them in chunks."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from abc import ABC, abstractmethod

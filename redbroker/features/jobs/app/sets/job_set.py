@@ -1,7 +1,5 @@
 """The handle of a job set, for async and for synchronous code."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator, Coroutine, Iterator, Mapping
 from functools import partial

@@ -1,7 +1,5 @@
 """What the process that runs a queue does for job sets."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

@@ -4,8 +4,6 @@ A member always goes to the same partition, with its id as a unique key. So a se
 is unfinished. After that, `SetKeeper.check_start` keeps a second record from running.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """A job that is meant for a set, before it is stored there."""
 
-from __future__ import annotations
-
 import json
 from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec, Protocol
 

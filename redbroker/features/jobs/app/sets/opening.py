@@ -1,7 +1,5 @@
 """The block in which a job set is created: `function.open_set(…)` returns it."""
 
-from __future__ import annotations
-
 import contextlib
 import logging
 from functools import partial

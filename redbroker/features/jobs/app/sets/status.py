@@ -1,7 +1,5 @@
 """What a job set says about itself and its members."""
 
-from __future__ import annotations
-
 import contextlib
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Literal

@@ -3,8 +3,6 @@
 JSON returns such a value unchanged. So if it has exactly the type of its parameter, it needs no decoding as a check.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from inspect import Parameter
 from typing import Any

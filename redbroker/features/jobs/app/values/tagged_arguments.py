@@ -5,8 +5,6 @@
 They are in a list because RedBroker 0.9 would take a tag for a dict. It rejects a list, and leaves the job to others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from inspect import Parameter
 from typing import Any, Optional

@@ -6,8 +6,6 @@ A tag is the only key of its object, and begins with `$`. A reader imports nothi
 module, and the classes that its own annotation names.
 """
 
-from __future__ import annotations
-
 import base64
 import dataclasses
 import ipaddress

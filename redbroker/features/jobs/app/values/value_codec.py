@@ -4,8 +4,6 @@ A value is stored as plain JSON if its annotation restores it from that. Otherwi
 refused. The writer finds out which by reading the value back.
 """
 
-from __future__ import annotations
-
 import functools
 import gc
 from collections.abc import Callable, Iterator

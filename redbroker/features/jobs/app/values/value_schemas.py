@@ -1,7 +1,5 @@
 """Builds and inspects pydantic's schemas for the arguments and results of jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """Aggregates the records of each key, without windows. Each record changes the table."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """What a windowed operation computes, whatever its windows are."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Sends each record to one of several streams."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Sends the records of a task to the same partition of another subtopology: see `plan/layout/cycles.py`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING
 

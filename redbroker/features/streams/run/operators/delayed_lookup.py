@@ -1,7 +1,5 @@
 """Joins records with a versioned table after a grace, so that changes of the table can be late, too (KIP-923)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -9,8 +9,6 @@ way. So the join collects the changes that a record causes, and makes one change
 when it has all of them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

@@ -10,8 +10,6 @@ brings back. A response whose number the copy has not reached waits in a store, 
 Both operators use one store that the topology does not list. Its fields begin with the name of the copy topic.
 """
 
-from __future__ import annotations
-
 from itertools import takewhile
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Deletes rows of a table that were not updated for some stream time."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING, Any
 

@@ -19,8 +19,6 @@ removal may depend on a response that can be dropped:
 - If an order gets another foreign key, it always gets a response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import struct

@@ -8,8 +8,6 @@ All windows of a key are one value in Redis, because a record reads and changes 
 The timer is moved only when it has come. So a session with thousands of records sets two or three.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from bisect import bisect_right

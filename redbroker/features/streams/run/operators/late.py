@@ -1,7 +1,5 @@
 """What happens to records that are too late for a window."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import compress

@@ -1,7 +1,5 @@
 """Replaces values by the results of async functions, some at a time. The order stays."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable

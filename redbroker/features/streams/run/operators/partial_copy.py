@@ -10,8 +10,6 @@ of the copy, so its task keeps that row when it sends this change. A key without
 So the copy has the rows and the previous values that a complete copy would have at the same record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

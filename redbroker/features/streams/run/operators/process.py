@@ -1,7 +1,5 @@
 """Calls a function of the application with the state and the timer of each key."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

@@ -1,7 +1,5 @@
 """Lets a table without `history` keep the rows that it replaces, because a delayed stream looks it up."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any

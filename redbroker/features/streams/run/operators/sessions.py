@@ -1,7 +1,5 @@
 """Aggregates the records of each key and session. A record can extend a session, or merge several."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any
 

@@ -1,7 +1,5 @@
 """Sends records to a topic, or to an internal one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING
 

@@ -10,8 +10,6 @@ Each record has a window that ends at it, and one that begins 1 ms after it if t
 A new window takes its earlier records from a neighbour. So a window whose aggregate is None stays, without `data`.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from typing import TYPE_CHECKING, Any
 

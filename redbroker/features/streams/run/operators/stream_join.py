@@ -8,8 +8,6 @@ For records within the grace, the results are those of SQL's interval join. A la
 Kafka Streams would keep for it. It is counted as late if a result can be missing or wrong because of its delay.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from bisect import bisect_left, insort

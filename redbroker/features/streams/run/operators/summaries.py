@@ -9,8 +9,6 @@ that they forward. A stored state has a form that `Types.value` decodes as the r
 The functions are closures, because `plan/fingerprint.py` finds the application's functions only there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from decimal import Context, Decimal
 from itertools import groupby

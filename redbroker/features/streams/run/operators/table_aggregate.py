@@ -8,8 +8,6 @@ A changed row is subtracted from the group that it was in, and added to the one 
 Each group may be in another partition, so changes pass through an internal topic, as pairs of new and old value.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple

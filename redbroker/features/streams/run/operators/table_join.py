@@ -1,7 +1,5 @@
 """Joins two tables by their keys. Each change of one side is joined with the current row of the other."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 

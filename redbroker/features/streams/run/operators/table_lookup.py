@@ -1,7 +1,5 @@
 """Joins records with the rows that a table has at this time. Changes of the table cause no results."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import compress, repeat

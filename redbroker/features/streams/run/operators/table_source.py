@@ -1,7 +1,5 @@
 """Turns records into a table: stores the latest value of each key, and forwards the change."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from redbroker.features.streams.run.operator import Operator

@@ -1,7 +1,5 @@
 """Aggregates the records of each key and window: tumbling and hopping windows."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Sequence

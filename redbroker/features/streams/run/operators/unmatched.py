@@ -1,7 +1,5 @@
 """Watches the records of a lookup that find no row, and looks for the cause if nearly none finds one."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from itertools import islice

@@ -4,8 +4,6 @@ store:<NAME>           u1 → the latest value
 store:<NAME>-history   u1 → its versions: 12:00 Rome, 12:30 deleted, 12:40 Oslo
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 

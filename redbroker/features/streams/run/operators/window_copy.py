@@ -1,7 +1,5 @@
 """Stores the copy of a windowed table. Its windows are deleted without tombstones, so the copy deletes its own."""
 
-from __future__ import annotations
-
 import math
 from typing import TYPE_CHECKING
 

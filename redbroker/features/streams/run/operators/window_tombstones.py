@@ -7,8 +7,6 @@ The annotation of the value in the application's function decides:
     there is none      the function gets them, because it may handle None. If it fails, they are skipped and counted
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 from redbroker.base.advice import Advice

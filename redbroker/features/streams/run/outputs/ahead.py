@@ -7,8 +7,6 @@ In a replay, a task that is far ahead waits. Otherwise internal topics would gro
 memory of the tasks that read them. Live records are always sent.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Set
 

@@ -7,8 +7,6 @@ find batches that were sent already. So after an error, the newest batch of the 
     partition   …      15-19 is the newest      send 15-19, so that all copies confirm it, then 20-24 and 25-29
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -6,8 +6,6 @@ Each task has its own producer id, and numbers its records per partition. So the
 sent twice, even by two processes: the next owner of the task first sends what it finds in the outbox.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate, chain, compress

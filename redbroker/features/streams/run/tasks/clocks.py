@@ -8,8 +8,6 @@ The log does not store when a record was written. But that was not after now, no
 records behind it. And if the time is in the value, the record's own timestamp says it. A replay knows these two, too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from statistics import median_high
 from typing import TYPE_CHECKING

@@ -15,8 +15,6 @@ The reader of an internal topic gets such lost records again. So it checks in th
 it has read, before it commits their effects.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter, deque

@@ -1,7 +1,5 @@
 """Collects what an open task has done for its next commit."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

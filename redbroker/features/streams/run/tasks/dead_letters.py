@@ -8,8 +8,6 @@ Resending a dead letter must not repeat results. So it is one of three kinds: th
 is safe to resend, or it has `RESUME_HEADERS` with only the part that has failed, or it has `KEPT_HEADERS`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import chain

@@ -1,7 +1,5 @@
 """Makes a batch for operators of the records that a task has read."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress

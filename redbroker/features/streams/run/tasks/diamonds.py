@@ -4,8 +4,6 @@ An operator passes a record to one branch after the other. As long as a later br
 After the last branch that leads to it, the join is flushed, also if this branch has dropped the record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 

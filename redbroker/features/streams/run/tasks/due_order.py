@@ -7,8 +7,6 @@ A *holder* is an operation whose results come when they are due: timers, `ttl`, 
 Where such results can meet, none is passed on before all that are due earlier. Other holders do a whole jump at once.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Mapping

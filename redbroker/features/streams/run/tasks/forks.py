@@ -5,8 +5,6 @@ orders ─┬─► map(add_tax)    a copy: its function may change what the nex
         └─► count           the same objects: it calls no function
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from enum import IntEnum
 from functools import partial

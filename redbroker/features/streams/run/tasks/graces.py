@@ -9,8 +9,6 @@ Each commit stores with which graces it was made. So the task notices every chan
 rolling update own it. Version 0.9 stores none: after its commits, the grace is taken from the app's description.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """When a task sends the next result that it holds back. The readers of an internal topic wait for it: senders.py."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Takes in the records that are read for a task. It knows whether the task needs more, and how far it has got."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from operator import itemgetter
 from typing import TYPE_CHECKING

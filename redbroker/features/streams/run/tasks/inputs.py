@@ -13,8 +13,6 @@ Other tasks send to an internal topic, and may be behind. So no record passes th
 (`StreamTime.limit_ms`). If their order changes no result, live records do not wait while all tasks upstream keep up.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from bisect import bisect_right

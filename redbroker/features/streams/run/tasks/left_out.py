@@ -8,8 +8,6 @@ After a failure, the work is undone and repeated: results go on one by one, with
 of a row is left out, later operations still have the value before. It is stored, and the next change replaces that one.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress

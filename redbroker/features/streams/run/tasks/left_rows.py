@@ -4,8 +4,6 @@ A row of a group is known by a header. Without it, as from an app that stopped a
 So the value of a row with a header also has a field, which names that of the row: the next change may have no header.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """Asks where the partitions of topics end now. What a consumer knows of that is as old as its last fetch."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 

@@ -8,8 +8,6 @@ after it if an operation has several next ones. Where branches meet, records are
 tables as they were there (`state/stores/journal.py`).
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """What the operators of a running task share, and the classes that drive them."""
 
-from __future__ import annotations
-
 from copy import copy
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any

@@ -7,8 +7,6 @@
 Records are processed meanwhile, unless their order matters (`plan/waits.py`). Only what is due waits.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ Each sender holds the task at the time up to which it has sent everything, also 
 one whose partitions are all silent lets the task go on to the overdue time (`state/silence.py`).
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """The operators of one task, connected as their nodes are."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Collection, Mapping

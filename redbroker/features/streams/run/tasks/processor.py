@@ -6,8 +6,6 @@
 This record is then skipped or becomes a dead letter, or only its failing results do (left_out.py).
 """
 
-from __future__ import annotations
-
 import contextlib
 import math
 from collections.abc import Awaitable, Callable, Iterator, Sequence

@@ -3,8 +3,6 @@
 So internal topics need memory only for the records that are on their way.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 

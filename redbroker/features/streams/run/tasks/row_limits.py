@@ -4,8 +4,6 @@ The stream time has one limit, which is on the clock of the events. Rows from to
 are from yesterday. So each topic with such rows has a limit of its own, and only holds the events back.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from typing import TYPE_CHECKING

@@ -9,8 +9,6 @@ it follows as late and as little as it can: only for results that have reached t
     sales:1 ─► task 1, at its end, with a window that closes at 12:01 ─┴─► the reader waits, until task 1 has followed
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

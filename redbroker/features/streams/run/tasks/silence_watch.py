@@ -3,8 +3,6 @@
 `state/silence.py` has the rule. While no task waits, there are no requests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence

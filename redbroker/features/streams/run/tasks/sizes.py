@@ -1,7 +1,5 @@
 """Measures the stores of the tasks in this process, now and then: it is for metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 

@@ -10,8 +10,6 @@ log is then not enough: after a restart, 09:30 and 09:31 are done, and 12:00 is 
 order was. Everything up to there is done. After a restart, nothing is taken until all these records are here again.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections import deque

@@ -8,8 +8,6 @@ operators are in the `Pipeline`, and share an `OperatorContext`. The next record
 commit.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

@@ -5,8 +5,6 @@ time      12:00   None    12:20        but not after the next record of its own 
 turn              12:20                (decoding.py). So it closes no windows, and makes no record late.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import TYPE_CHECKING

@@ -6,8 +6,6 @@ In a replay, the tasks also wait for each other before they send: otherwise the 
 with records that cannot be processed yet.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import math

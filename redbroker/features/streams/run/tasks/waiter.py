@@ -1,7 +1,5 @@
 """What a task does while it has nothing to process: it waits for records, for other tasks, or for the clock."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

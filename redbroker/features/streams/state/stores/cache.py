@@ -1,7 +1,5 @@
 """Limits the memory for values that stores have read or changed. Redis has them, too, so they can be forgotten."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import islice
 

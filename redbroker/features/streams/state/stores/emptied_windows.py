@@ -5,8 +5,6 @@ They have a hash of their own, so that queries, joins and processes of RedBroker
     store:visits:emptied   u1 → 0, (start, end, time, no aggregate), (start, end, time, no aggregate)
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from redbroker.features.streams.state.stores.key_window import KeyWindow, decode_windows, encode_windows

@@ -4,8 +4,6 @@ store:<NAME>-history   =u1 → its versions: 12:00 Rome, 12:30 deleted, 12:40 Os
                        latest → the largest time that the table has seen, and how many rows have parts, if any
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence

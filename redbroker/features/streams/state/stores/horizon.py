@@ -1,7 +1,5 @@
 """How far back in time delayed records can still look up a table."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 

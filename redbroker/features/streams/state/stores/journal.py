@@ -1,7 +1,5 @@
 """What a batch has written to tables, so that a join reads them as they were at each record (`run/tasks/mixed.py`)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any

@@ -4,8 +4,6 @@ next, (start, end, time, aggregate), (start, end, time, aggregate)
 └── no window of the key is due before
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from operator import attrgetter

@@ -1,7 +1,5 @@
 """Times that a task notes for its next owners, in its hash in Redis."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 

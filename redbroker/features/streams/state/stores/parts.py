@@ -8,8 +8,6 @@ A part has the times from its own to that of the next one; the first part also h
 are random, so no key can be one of them. Version 0.7 cannot read an index: its last byte belongs to no entry.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from bisect import bisect_left, bisect_right

@@ -6,8 +6,6 @@ So a change of one customer reads only the orders of this customer, in parts. So
 one block of memory in Redis.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any

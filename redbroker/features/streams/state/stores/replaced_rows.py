@@ -8,8 +8,6 @@ Only rows that have changed lately are here, so a running application can begin 
 stored. So tables that are computed from this one need nothing of their own.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, NamedTuple

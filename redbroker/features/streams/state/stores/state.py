@@ -1,7 +1,5 @@
 """What a task changes while it processes a batch, and stores with its next commit."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Protocol
 
 if TYPE_CHECKING:

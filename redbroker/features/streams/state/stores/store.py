@@ -6,8 +6,6 @@ does not know with one HMGET, and all changes of a batch are stored by one commi
     put ──► undo: the batch may fail ──► changed: the next commit ──► sent: until Redis has it ──► may be forgotten
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """All state of one task. Its parts accept, undo and store their changes together."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Mapping
 from functools import partial

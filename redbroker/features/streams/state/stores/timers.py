@@ -6,8 +6,6 @@
 So a task finds what is due without a request, and its memory does not grow with its timers.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 from collections.abc import Callable

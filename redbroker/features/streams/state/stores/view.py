@@ -3,8 +3,6 @@
 A table that was filtered or mapped has no store: its values are computed from those of the table before it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 

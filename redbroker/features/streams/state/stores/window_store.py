@@ -7,8 +7,6 @@ So a window is deleted with one command, and has one timer for all its keys. A w
 batch is never in Redis.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from itertools import groupby

@@ -1,7 +1,5 @@
 """Finds out how a serde encodes, so that another version of an app can check that it reads the same form."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from redbroker.client.values.serdes import Serde

@@ -1,7 +1,5 @@
 """Shows the first result of a function of the application to a check, at no cost for the later ones."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import MethodType
 from typing import Any

@@ -11,8 +11,6 @@ The application knows the types of its topics, those that its functions name, an
 processes know the same. A stored name is only looked up among them: nothing is imported.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -178,7 +176,7 @@ class Types:
         def encode(value: Any) -> bytes | None:
             try:
                 return first_serde.encode(value)
-            except (TypeError, ValueError):  # it has another type
+            except TypeError, ValueError:  # it has another type
                 data = self._encode(value) or b""
                 return data if data[:1] == b"@" else b"@[]\n" + data
 

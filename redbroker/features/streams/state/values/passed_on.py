@@ -7,8 +7,6 @@
 So RedBroker never makes invalid JSON out of valid JSON. Aggregates reject such numbers: one would spoil a sum for ever.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -4,8 +4,6 @@ A reader that declares no streams knows none of the application's classes. It ne
 has the object. To decode, it passes them: `app.query("counts", key=Route)`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, get_args, get_origin
 

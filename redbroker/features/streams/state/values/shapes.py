@@ -7,8 +7,6 @@ The shape of such a value follows its JSON as white space, which readers that do
     {"n": 1, "as": Size.S}    [0,0,"Size"]       no tuple, and the shape of each item
 """
 
-from __future__ import annotations
-
 import marshal
 from collections.abc import Callable, Iterable
 from enum import Enum
@@ -66,7 +64,7 @@ def add_json_fallback(serde: Serde) -> Serde:
     def encode(value: Any) -> bytes | None:
         try:
             return serde.encode(value)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             simplified = _convert_to_json_types(value)
             if simplified is value:
                 raise

@@ -3,8 +3,6 @@
 Only the stored values show it: an app knows many classes that it never stores.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
@@ -77,7 +75,7 @@ def _check_lost_fields(serde: Serde, name: str, data: bytes, value: Any) -> None
     try:
         stored = from_json(data)
         current = from_json(encoded_again or serde.encode(value) or b"")
-    except (TypeError, ValueError):  # nothing is left to compare with
+    except TypeError, ValueError:  # nothing is left to compare with
         return
     lost_fields, new_fields = _diff_fields(stored, current)
     for parent, field in lost_fields:

@@ -4,8 +4,6 @@ Unlike `deepcopy`, this never fails, and keeps objects that are compared by iden
 It is also several times faster for decoded JSON.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from copy import copy, deepcopy
 from dataclasses import fields, is_dataclass

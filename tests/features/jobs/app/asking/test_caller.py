@@ -1,7 +1,5 @@
 """One service asks another, on a real server."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import re

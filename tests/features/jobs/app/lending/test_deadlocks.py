@@ -1,7 +1,5 @@
 """A queue whose jobs block the jobs for which they wait says so. One that only looks like that says nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

@@ -1,7 +1,5 @@
 """Jobs that wait for the results of jobs. The referee is the same computation with ordinary calls."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

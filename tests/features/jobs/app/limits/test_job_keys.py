@@ -1,7 +1,5 @@
 """A function declares the key of its jobs, and a limit for each key refuses a job without one."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

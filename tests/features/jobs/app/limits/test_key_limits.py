@@ -1,7 +1,5 @@
 """`max_running_per_key` in apps: directly, through a worker, and in `app.test()`."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Jobs of one key start in the order of sending. The referee is that order."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import logging

@@ -1,7 +1,5 @@
 """`rate` and `max_running` in apps: directly, through a worker, and in `app.test()`."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import Counter

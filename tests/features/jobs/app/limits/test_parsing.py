@@ -1,7 +1,5 @@
 """The advice for a wrong `rate`."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.features.jobs.app.limits.parsing import parse_rate

@@ -1,7 +1,5 @@
 """Jobs during an outage. The referee is the journal of a dependency that the test switches off and on."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import random

@@ -1,7 +1,5 @@
 """The pace of jobs, with a heap in place of the queue. The referee is the list of calls."""
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Iterable
 

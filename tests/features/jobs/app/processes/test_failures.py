@@ -1,7 +1,5 @@
 """Exceptions on their way from a child to the app."""
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

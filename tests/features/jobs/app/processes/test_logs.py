@@ -1,7 +1,5 @@
 """Each log handler gets the records of a child once, as those of a thread."""
 
-from __future__ import annotations
-
 import logging
 import logging.handlers
 import os

@@ -1,7 +1,5 @@
 """Calls in child processes: their start, their reuse and their end."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ctypes

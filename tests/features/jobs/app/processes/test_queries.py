@@ -1,7 +1,5 @@
 """Time limits of jobs that use a real PostgreSQL, with Django, SQLAlchemy and psycopg. Only children set Django up."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

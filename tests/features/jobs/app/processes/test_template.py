@@ -1,7 +1,5 @@
 """What children inherit from the app, and what happens if the template dies."""
 
-from __future__ import annotations
-
 import asyncio
 import multiprocessing
 import os

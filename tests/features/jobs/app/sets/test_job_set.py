@@ -1,7 +1,5 @@
 """What users of job sets are promised. tests/simulation has the referee with faults."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 from collections import Counter

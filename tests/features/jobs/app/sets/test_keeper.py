@@ -1,7 +1,5 @@
 """Redriven jobs repair their set, as docs/guides/job-sets.md says."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """A retry in another process recognises the calls of the first attempt."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

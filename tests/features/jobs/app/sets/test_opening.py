@@ -1,7 +1,5 @@
 """The next set with a unique key starts when the last final job has ended, or at once if it comes from that job."""
 
-from __future__ import annotations
-
 import asyncio
 import contextvars
 from typing import Any

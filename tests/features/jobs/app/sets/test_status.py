@@ -1,7 +1,5 @@
 """What a process learns about the members of a set if it cannot build their arguments and results."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Joins with a grace: what the comparison with Kafka Streams in test_stream_model.py leaves out."""
 
-from __future__ import annotations
-
 from redbroker import RedBroker
 from redbroker.engine import Engine
 from tests.features.streams.kafka.driver import Driver

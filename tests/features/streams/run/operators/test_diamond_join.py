@@ -1,7 +1,5 @@
 """Joins of tables with a common source equal the relational query, after each record."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from random import Random

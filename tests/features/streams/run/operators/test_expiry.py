@@ -1,7 +1,5 @@
 """`ttl=`: rows that are not updated are deleted, whatever the batches are."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from datetime import timedelta
 

@@ -1,7 +1,5 @@
 """Joins on a foreign key, after an update of the app. declare/test_table.py has the other cases."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

@@ -4,8 +4,6 @@ The tasks are real, and the test delivers their messages. Only messages about th
 if each foreign key had a partition of its own.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict, deque
 from random import Random
 from typing import Any

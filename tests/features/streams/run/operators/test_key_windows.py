@@ -1,7 +1,5 @@
 """Sessions and sliding windows: what the comparison with Kafka Streams in test_stream_model.py leaves out."""
 
-from __future__ import annotations
-
 import json
 import random
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """The warning about late records."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The calls of `map_async` run together, and fail together."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker.features.streams.plan.graph import Graph

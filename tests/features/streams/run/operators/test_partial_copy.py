@@ -1,7 +1,5 @@
 """A join of tables with rows in different tasks is added to an app. Its results are compared with plain Python."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import Counter

@@ -1,7 +1,5 @@
 """Functions with state and timers give the same results for every splitting of the records into batches."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

@@ -1,7 +1,5 @@
 """What tables keep for delayed streams, and what is counted if that is not enough. test_lookups.py has the results."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

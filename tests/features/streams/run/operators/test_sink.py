@@ -1,7 +1,5 @@
 """The function of `to` chooses the topic of each record."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

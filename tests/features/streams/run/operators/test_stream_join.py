@@ -1,7 +1,5 @@
 """Joins of two streams: what the comparison with Kafka Streams in test_stream_model.py leaves out."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`sum`, `mean`, `min`, `max` and `top` give the results of SQLite, for groups, tables and each kind of window."""
 
-from __future__ import annotations
-
 import logging
 import math
 import random

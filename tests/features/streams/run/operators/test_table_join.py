@@ -1,7 +1,5 @@
 """A join reads the other table as it has got it, also if that table's store has another row by now."""
 
-from __future__ import annotations
-
 from redbroker import RedBroker
 
 

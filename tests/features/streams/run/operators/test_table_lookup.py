@@ -1,7 +1,5 @@
 """Joins of a stream with a table. test_stream_model.py compares them with Kafka Streams, except those with a grace."""
 
-from __future__ import annotations
-
 from contextlib import nullcontext
 from datetime import timedelta
 from itertools import chain

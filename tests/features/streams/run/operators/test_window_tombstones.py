@@ -1,7 +1,5 @@
 """A windowed function without annotations gets records without a value. If it fails, the record leaves no trace."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """The outputs of a task reach their partitions once and in order, whatever was sent before."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 

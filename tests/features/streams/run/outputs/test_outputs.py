@@ -1,7 +1,5 @@
 """Outputs are compressed as the records of a producer are."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import RedBroker

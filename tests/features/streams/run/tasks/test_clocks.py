@@ -1,7 +1,5 @@
 """A record from a clock that is ahead harms no others, or a warning names it. A replay decides as the live run."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

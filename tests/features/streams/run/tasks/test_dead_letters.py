@@ -1,7 +1,5 @@
 """Dead letters have the record as its producer wrote it, or a readable result. Sending them again doubles nothing."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from typing import Any
 

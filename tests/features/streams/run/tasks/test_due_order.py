@@ -3,8 +3,6 @@
 The referee is the same application with a record at every second, so that no two due times are passed at once.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """A function that changes its arguments changes nothing for other branches, windows or join partners."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from copy import deepcopy
 from itertools import permutations

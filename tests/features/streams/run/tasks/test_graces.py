@@ -3,8 +3,6 @@
 The *horizon* is the largest value that the stream time minus the grace has ever had. What ends before it is closed.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Windows behind final windows close as soon as no earlier window can send a result into them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 from datetime import UTC, datetime

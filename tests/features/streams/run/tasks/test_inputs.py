@@ -1,7 +1,5 @@
 """Which record of a task comes next. No I/O: records are added, and `next` is called."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from datetime import UTC, datetime, timedelta, timezone

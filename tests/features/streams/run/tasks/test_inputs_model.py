@@ -8,8 +8,6 @@ them, only what does not depend on that order is compared.
 For many more cases: pytest --hypothesis-profile=long -m long tests/features/streams/run/tasks/test_inputs_model.py
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, defaultdict

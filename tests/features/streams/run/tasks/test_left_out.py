@@ -1,7 +1,5 @@
 """A bad record spoils only itself: not the total of its group, and not its partners in a join."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from typing import Any

@@ -1,7 +1,5 @@
 """Batches of several topics have the results of one record at a time, and cost about as much as those of one topic."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """What happens while a task waits for a partition. These tests need a server, because `app.test()` does not wait."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import io

@@ -1,7 +1,5 @@
 """Timers and final results that fail: only these are skipped, or the app stops."""
 
-from __future__ import annotations
-
 from collections import Counter
 from datetime import timedelta
 from typing import Any

@@ -1,7 +1,5 @@
 """Records of internal topics are deleted when their tasks have processed them."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

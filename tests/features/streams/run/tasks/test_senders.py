@@ -5,8 +5,6 @@ are written in the order of time, so none is late. Writing, processing, deliveri
 between the two requests of a survey.
 """
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable

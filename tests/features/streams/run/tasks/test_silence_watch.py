@@ -1,7 +1,5 @@
 """A quiet partition gives the results of an app with one partition. One whose producer is behind loses no record."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from random import Random

@@ -1,7 +1,5 @@
 """Each record of an internal topic is processed once, wherever reads end, and whenever its task starts again."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """A task on a real server: word count with an internal topic, in one process and after a take-over."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter
 

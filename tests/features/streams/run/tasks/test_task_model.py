@@ -1,7 +1,5 @@
 """What holds for tasks with any operation: a restart changes no result, and many records of one key are no problem."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from datetime import timedelta

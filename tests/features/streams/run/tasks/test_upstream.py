@@ -1,7 +1,5 @@
 """A task limits the others until its results are in their topics. So old records are counted like new ones."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import Counter

@@ -1,7 +1,5 @@
 """With `idle=`, a task commits only while something is due."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import RedBroker, session, sliding, tumbling

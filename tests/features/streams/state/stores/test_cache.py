@@ -1,7 +1,5 @@
 """Stores forget values when they need too much memory, and read them again."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import RedBroker

@@ -1,7 +1,5 @@
 """An aggregate that becomes None starts again. Each window has the result of its own records, in their order."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

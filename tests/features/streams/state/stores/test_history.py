@@ -1,7 +1,5 @@
 """Rows with their versions. test_stream_model.py compares versioned tables with Kafka Streams."""
 
-from __future__ import annotations
-
 import math
 from unittest import mock
 

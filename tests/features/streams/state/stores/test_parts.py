@@ -1,7 +1,5 @@
 """Busy keys in joins and histories: the results are those of plain Python, and a record costs the same at any size."""
 
-from __future__ import annotations
-
 import random
 import struct
 from collections.abc import Iterator

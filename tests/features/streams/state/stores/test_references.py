@@ -1,7 +1,5 @@
 """Which rows refer to each foreign key."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Timers are due in order and once, although most of them are only in Redis."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Windows that a late record begins again after they were deleted."""
 
-from __future__ import annotations
-
 import pytest
 
 from redbroker import RedBroker

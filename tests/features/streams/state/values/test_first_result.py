@@ -1,7 +1,5 @@
 """Functions that run without an error, but cannot do what they are meant for, get one warning."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Values and keys that functions return keep their types: behind internal topics, in stores, and after a restart."""
 
-from __future__ import annotations
-
 import collections
 import enum
 import json

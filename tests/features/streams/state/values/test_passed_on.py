@@ -1,7 +1,5 @@
 """A value that a stream only passes on may have NaN in any field. In the result of a function, it is sent as null."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import copy
 from dataclasses import dataclass, replace

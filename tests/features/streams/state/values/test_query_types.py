@@ -1,7 +1,5 @@
 """A reader that declares no streams finds each kind of key, and gets keys and values back as its own classes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from datetime import date
 from enum import Enum, IntEnum, StrEnum

@@ -1,7 +1,5 @@
 """Tuples, enums and UUIDs come back from the state, and all other readers get the same JSON as without them."""
 
-from __future__ import annotations
-
 import enum
 import json
 from datetime import date

@@ -1,7 +1,5 @@
 """A value that one version of a class has stored, and another one reads."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import field, make_dataclass
 from typing import Annotated, Any

@@ -1,7 +1,5 @@
 """What is copied for a branch, and what is shared."""
 
-from __future__ import annotations
-
 import threading
 from collections import defaultdict, deque
 from collections.abc import Callable
